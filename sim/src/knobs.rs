@@ -459,7 +459,7 @@ impl Knobs {
 
     /// Whether the nodes serve the Redis protocol. A build without TTLs does not know that section of the configuration.
     pub fn has_redis(&self) -> bool {
-        self.all_know(ClusterVersion::LIFETIMES)
+        self.all_know(ClusterVersion::TTLS)
     }
 
     /// Whether the nodes serve etcd's API.

@@ -17,7 +17,7 @@ pub enum Act {
     Get,
     /// Write a value of this many bytes, or a few more: each value but the empty one has a name.
     Set(usize),
-    /// The same, with a lifetime of so many milliseconds.
+    /// Write a value of this many bytes, with a TTL of so many milliseconds.
     SetFor(usize, u64),
     /// Write a value of about so many bytes, in several copies of one write.
     SetOnce(usize),

@@ -1,4 +1,4 @@
-//! Backups of real processes: long keys and values, lifetimes, users and settings, and the rights to the files.
+//! Backups of real processes: long keys and values, TTLs, users and settings, and the rights to the files.
 
 use std::{fs, os::unix::fs::MetadataExt, path::Path, time::Instant};
 
@@ -30,7 +30,7 @@ fn assert_private(folder: &Path) {
     }
 }
 
-/// The lines of all files with keys or lifetimes.
+/// The lines of all files with keys or TTLs.
 fn rows(backup: &Path) -> Vec<String> {
     let files = (1..).map_while(|number| fs::read_to_string(backup.join(format!("{number:06}.rows"))).ok());
     let text: String = files.collect();

@@ -56,7 +56,7 @@ fn a_write_may_have_a_condition() {
 }
 
 #[test]
-fn each_route_of_a_key_obeys_conditions_and_lifetimes() {
+fn each_route_of_a_key_obeys_conditions_and_ttls() {
     let folder = Folder::new();
     let node = single(&folder, "");
     within("the cluster knows lifetimes", || kv(&node, "PUT", "k?ttl=1h", "", "").status == 200);
@@ -157,7 +157,7 @@ fn counters_lose_nothing() {
 }
 
 #[test]
-fn a_value_has_a_lifetime() {
+fn a_value_has_a_ttl() {
     let folder = Folder::new();
     let node = single(&folder, "");
     let put = |ttl: &str| kv(&node, "PUT", &format!("k?ttl={ttl}"), "", "v");

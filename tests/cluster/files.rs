@@ -49,7 +49,7 @@ fn keys_go_in_and_out_through_files_and_pipes() {
     assert!(done(&node, &["config", "show"]).contains("1536KB"));
     saved_files_are_loaded(&node);
     a_deletion_goes_beyond_its_count(&node);
-    writes_have_conditions_and_lifetimes(&node);
+    writes_have_conditions_and_ttls(&node);
     a_scan_is_loaded_back(&node);
     no_output_has_control_characters(&node);
     settings_have_units(&node);
@@ -93,7 +93,7 @@ fn a_deletion_goes_beyond_its_count(node: &Node) {
     assert_eq!(done(node, &["scan"]), "k\tv\n");
 }
 
-fn writes_have_conditions_and_lifetimes(node: &Node) {
+fn writes_have_conditions_and_ttls(node: &Node) {
     let version = done(node, &["get", "k", "--print-version"]);
     for (command, code) in [
         ("set k 1 --if-absent", 1),

@@ -13,7 +13,7 @@ pub fn start_with(folder: &Folder, before: &str) -> Node {
     let host = next_host();
     let mut node = Plan::member(&folder.0, &host, "", &format!("{before}[redis]\naddr = \"{host}:6379\"")).start();
     node.wait_until_ready();
-    // A new cluster has the version of its founder, which knows lifetimes, as soon as it is ready.
+    // A new cluster has the version of its founder, which knows TTLs, as soon as it is ready.
     let mut line = connect(&node);
     assert_eq!(line.ask("SET ready yes PX 1"), "+OK\r\n");
     within("the key is gone", || line.ask("EXISTS ready") == ":0\r\n");
@@ -123,7 +123,7 @@ fn commands_have_the_replies_of_redis() {
 }
 
 #[test]
-fn a_key_is_removed_after_its_lifetime() {
+fn a_key_is_removed_after_its_ttl() {
     let folder = Folder::new();
     let node = start(&folder);
     let mut line = connect(&node);
@@ -133,7 +133,7 @@ fn a_key_is_removed_after_its_lifetime() {
     assert_eq!(line.ask("SET kept 2"), "+OK\r\n");
     short(line.ask("EXISTS short") == ":1\r\n");
     within("the key is gone", || line.ask("GET short") == "$-1\r\n");
-    // The node starts again, and knows the lifetimes that are left.
+    // The node starts again, and knows the TTLs that are left.
     let later = lives(2000, || assert_eq!(line.ask("SET later 1 PX 2000"), "+OK\r\n"));
     let mut node = node.stop().start();
     node.wait_until_ready();

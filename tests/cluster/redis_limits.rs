@@ -253,7 +253,7 @@ fn rights_are_checked_before_anything_is_done() {
 /// Each of these commands has a few bytes, and makes the store write a whole value again.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
-fn lifetimes_of_long_values_change_in_bounded_memory() {
+fn ttls_of_long_values_change_in_bounded_memory() {
     let folder = Folder::new();
     let node = start_with(&folder, CAPPED);
     let mut line = connect(&node);

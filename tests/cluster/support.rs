@@ -388,7 +388,7 @@ pub fn within(what: &str, mut condition: impl FnMut() -> bool) {
     }
 }
 
-/// Writes a key with a lifetime of `millis`. Returns a check of whether a later read found the key: it must, unless
+/// Writes a key with a TTL of `millis`. Returns a check of whether a later read found the key: it must, unless
 /// that time has passed.
 pub fn lives(millis: u64, write: impl FnOnce()) -> Box<dyn Fn(bool)> {
     let end = Instant::now() + Duration::from_millis(millis);

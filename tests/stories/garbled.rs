@@ -93,8 +93,7 @@ fn assert_serves(cluster: &mut Cluster) {
 /// A request of each kind for both halves of the keys, and strange scans.
 fn requests(cluster: &mut Cluster) -> Vec<Body> {
     let held = HeldView { store: StoreId(1), incarnation: Incarnation(1), number: 1 };
-    let export =
-        |key: &str, view| Op::Export { from: key.to_owned().into(), view, bytes_max: 1, wants_lifetimes: false };
+    let export = |key: &str, view| Op::Export { from: key.to_owned().into(), view, bytes_max: 1, wants_ttls: false };
     let scan = Op::scan;
     let ops = ["a", "x"].into_iter().flat_map(|key| {
         [

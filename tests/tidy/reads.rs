@@ -27,7 +27,7 @@ const UNGUARDED: [&str; 29] = [
     "store/snapshot/receive.rs",
     "store/snapshot/chunk.rs",
     // They look for TTLs, and prefetch.
-    "store/lifetimes/mod.rs",
+    "store/ttl/mod.rs",
     "store/readers/prefetch.rs",
     // They find and repair damage. A copy goes to another store, and is taken by its hash.
     "store/change/last_copies.rs",

@@ -23,7 +23,7 @@ pub enum Clients {
     Churn,
     /// A number that is added to, over the Redis protocol.
     Counter,
-    /// Keys with a lifetime that are written once.
+    /// Keys with a TTL that are written once.
     Leases,
     /// Every command on keys, over each protocol, in pipelines and transactions too.
     Commands,

@@ -29,7 +29,7 @@ mod tests {
     use crate::{fault::ClockJump, target::Target};
 
     #[test]
-    fn a_jump_shortens_only_the_lifetimes_that_it_falls_into() {
+    fn a_jump_shortens_only_the_ttls_that_it_falls_into() {
         let secs = Duration::from_secs;
         let plan = Plan::empty(secs(60)).with(secs(10), ClockJump { node: Target::Node(1), by: secs(3) });
         assert!(plan.has_wrong_clocks());

@@ -44,8 +44,8 @@ pub struct Record {
     later: Arc<Mutex<BTreeMap<(u64, u64), Event>>>,
     /// Events that were written down after their time.
     earlier: Arc<Mutex<Vec<Event>>>,
-    /// Values with a lifetime: when each was acknowledged, and for how long it lives.
-    lifetimes: Arc<Mutex<BTreeMap<String, (Duration, Duration)>>>,
+    /// Values with a TTL: when each was acknowledged, and for how long it lives.
+    ttls: Arc<Mutex<BTreeMap<String, (Duration, Duration)>>>,
     /// The keys whose operations are left out of the history.
     excused: Arc<Mutex<BTreeSet<String>>>,
     look: Arc<Mutex<Option<Look>>>,
@@ -152,14 +152,14 @@ impl Record {
         lock(&self.earlier).extend([asked, answered]);
     }
 
-    /// A write of `value` was acknowledged at `now`; the key is removed after `lifetime`.
-    pub fn note_lifetime(&self, value: &str, now: Duration, lifetime: Duration) {
-        lock(&self.lifetimes).insert(value.to_owned(), (now, lifetime));
+    /// A write of `value` was acknowledged at `now`; the key is removed after `ttl`.
+    pub fn note_ttl(&self, value: &str, now: Duration, ttl: Duration) {
+        lock(&self.ttls).insert(value.to_owned(), (now, ttl));
     }
 
-    /// When this value was acknowledged, and its lifetime, if it has one.
-    pub fn lifetime(&self, value: &str) -> Option<(Duration, Duration)> {
-        lock(&self.lifetimes).get(value).copied()
+    /// When this value was acknowledged, and its TTL, if it has one.
+    pub fn ttl(&self, value: &str) -> Option<(Duration, Duration)> {
+        lock(&self.ttls).get(value).copied()
     }
 
     /// From now on the history is judged while it grows.

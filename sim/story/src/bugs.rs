@@ -241,7 +241,7 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         // A conditional write replaces a value that does not match its condition.
         Bug::JudgeTooSoon => (&[Linearizable], &[Scenario("workloads::clients_race_to_replace_the_same_value")]),
 
-        // Values go before their lifetime is over.
+        // Values go before their TTL is over.
         Bug::OwnTime => (&[Keys, Linearizable, Durable], &[Story("a_new_leader_goes_on_with_the_time_of_the_shard")]),
         Bug::ExpireNewer => (&[Keys, Linearizable, Durable], &[Story("a_key_goes_when_its_time_is_over")]),
 

@@ -13,8 +13,8 @@ use matrixkv::{
         StoreId,
     },
     wire::{
-        Answer, DataReply, DataRequest, Edit, Lifetime, Op, RangeOp, Refusal, Removal, ScanDetail, ServedKeys,
-        StoreOrders, Write,
+        Answer, DataReply, DataRequest, Edit, Op, RangeOp, Refusal, Removal, ScanDetail, ServedKeys, StoreOrders, Ttl,
+        Write,
     },
 };
 use matrixkv_sim::{
@@ -194,7 +194,7 @@ fn no_turn_waits_for_cold_rows_and_bulk_work_reads_many_at_once() {
     node.judge("an export", 5, |node| {
         let (mut next, mut rows) = (Some((Bytes::new(), None)), 0);
         while let Some((from, view)) = next {
-            let op = Op::Export { from, view, bytes_max: 256 << 10, wants_lifetimes: false };
+            let op = Op::Export { from, view, bytes_max: 256 << 10, wants_ttls: false };
             let [Answer::Exported(page)] = &node.ask([op])[..] else { panic!("no page") };
             rows += page.rows.len() as u64;
             next = page.next.clone().map(|(from, view)| (from, Some(view)));
@@ -257,8 +257,7 @@ fn no_turn_waits_for_cold_rows_and_bulk_work_reads_many_at_once() {
 fn an_election_reads_only_the_rows_with_locks_and_ttls() {
     const TTLS: u64 = 5;
     let mut node = Node::filled();
-    let expiring =
-        |number| Write { lifetime: Lifetime::Millis(60_000), ..Write::plain(key(number), Edit::Put(value(1))) };
+    let expiring = |number| Write { ttl: Ttl::Millis(60_000), ..Write::plain(key(number), Edit::Put(value(1))) };
     node.ask((0..TTLS).map(|number| Op::Write(expiring(number))));
     // These take the rows with TTLs into the tree.
     for first in (TTLS..KEYS - 500).step_by(500) {
@@ -287,7 +286,7 @@ fn an_election_does_not_wait_for_the_long_values_of_rows_with_write_ids() {
     let mut node = Node::start(powered(1, Trace::new()), 1);
     let put = |number| {
         let write = Write::plain(key(number), Edit::Put(vec![0; 16 << 10].into()));
-        Op::Write(Write { lifetime: Lifetime::Millis(600_000), ..write }.once(b"id"))
+        Op::Write(Write { ttl: Ttl::Millis(600_000), ..write }.once(b"id"))
     };
     for first in (0..ROWS).step_by(20) {
         node.ask((first..first + 20).map(put));

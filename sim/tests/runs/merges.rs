@@ -39,7 +39,7 @@ pub fn merging(seed: u64) -> Knobs {
 }
 
 /// Keys fill shards and are deleted, three times, while nodes are harmed at each step of the merges. Aims at ranges and
-/// members, versions and lifetimes.
+/// members, versions and TTLs.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn shards_grow_and_shrink_while_their_merges_are_harmed() {

@@ -12,7 +12,7 @@ use matrixkv_sim::{
 
 use crate::{merges::merging, support::*};
 
-/// Eight watchers of keys that change all the time, also by transactions, lifetimes and range deletions.
+/// Eight watchers of keys that change all the time, also by transactions, TTLs and range deletions.
 fn watched(seed: u64) -> Knobs {
     let workloads = [Clients::Tide, Clients::Leases].into();
     let knobs = Knobs { keys: 12, think_max: millis(100), workloads, ..merging(seed) };

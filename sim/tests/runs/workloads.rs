@@ -152,11 +152,11 @@ pub fn copies_of_a_write_change_nothing() {
     must_hold(knobs.clone(), Plan { scripts: Some(scripts), ..faults(&knobs) });
 }
 
-/// Many values have a lifetime, while shards split and their leaders die, are cut off and hand over. None is removed
+/// Many values have a TTL, while shards split and their leaders die, are cut off and hand over. None is removed
 /// too early, and each is gone soon when the cluster is calm. Aims at linearizability and liveness.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
-fn lifetimes_end_through_all_faults() {
+fn ttls_end_through_all_faults() {
     for seed in [207, 208] {
         let knobs = Knobs { keys: 12, shard_capacity: 256, ..splitting(seed) };
         let step = |client: usize, n: usize| {

@@ -165,7 +165,7 @@ bugs! {
     LoseRevision = "lose-revision-on-split",
     /// A new leader takes its own clock for the time of the shard.
     OwnTime = "time-of-the-node",
-    /// The removal of a key whose lifetime was over removes a newer value too.
+    /// The removal of a key whose TTL was over removes a newer value too.
     ExpireNewer = "expire-newer-value",
     /// A copy of a write changes the key again.
     ForgetWriteIds = "forget-write-ids",
@@ -189,7 +189,7 @@ bugs! {
     PreviewAlone = "preview-from-own-routes",
     /// A store carries out a recovery with the keys of a shard whose leader it hears.
     TakeLivingKeys = "recover-over-a-living-shard",
-    /// A backup leaves out the lifetimes of keys.
+    /// A backup leaves out the TTLs of keys.
     BackUpNoLifetimes = "back-up-without-ttls",
     /// A restore sends text as JSON, whose escapes make a valid value longer than a body may be.
     RestoreAsJson = "restore-as-json",
@@ -213,7 +213,7 @@ bugs! {
     ScanPastEnd = "scan-past-its-end",
     /// A shard that has lost its majority counts its versions on from those of the replica that is left.
     ReuseVersions = "reuse-versions-after-recovery",
-    /// A new leader looks for keys with a lifetime before it has applied the entries of earlier leaders.
+    /// A new leader looks for keys with a TTL before it has applied the entries of earlier leaders.
     WalkTooSoon = "walk-before-own-term",
     /// An export whose view is gone goes on in a new view, instead of being refused.
     ResumeLostExport = "resume-lost-export",

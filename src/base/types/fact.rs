@@ -383,7 +383,7 @@ pub enum Cause {
         /// Whether its condition holds.
         is_done: bool,
     },
-    /// The removal of a value whose lifetime is over, or of ids that are to be forgotten.
+    /// The removal of a value whose TTL is over, or of ids that are to be forgotten.
     Expiry,
     /// A lock is taken, changed or released. The content stays.
     Lock,

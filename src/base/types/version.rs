@@ -17,8 +17,8 @@ impl ClusterVersion {
     /// Writes with a condition, and reads with a version.
     pub const CONDITIONS: ClusterVersion = ClusterVersion(2);
 
-    /// Keys with a lifetime, and changes that depend on the old value.
-    pub const LIFETIMES: ClusterVersion = ClusterVersion(3);
+    /// Keys with a TTL, and changes that depend on the old value.
+    pub const TTLS: ClusterVersion = ClusterVersion(3);
 
     /// A follower answers reads, after it has asked the leader for a read index: raft's `MsgReadIndex`.
     pub const FOLLOWER_READS: ClusterVersion = ClusterVersion(4);
@@ -36,7 +36,7 @@ impl ClusterVersion {
     /// data to format 12.
     pub const DIRECT_READS: ClusterVersion = ClusterVersion(8);
 
-    /// Transactions, cuts, and lifetimes whose end a client has named.
+    /// Transactions, cuts, and TTLs whose end a client has named.
     pub const TRANSACTIONS: ClusterVersion = ClusterVersion(9);
 
     /// Watches, deletions of ranges, merges, splits by load, and the settings for these.

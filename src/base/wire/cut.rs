@@ -122,7 +122,7 @@ pub struct CutPage {
 pub struct CutRow {
     /// The key.
     pub key: Bytes,
-    /// Its value, and the milliseconds that are left of its lifetime.
+    /// The key's value, and the milliseconds that are left of its TTL.
     pub content: Option<(Bytes, Option<u64>)>,
     /// The transaction that may write it, and the version that it has reserved.
     pub writer: Option<(LockOwner, u64)>,

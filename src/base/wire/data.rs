@@ -38,8 +38,8 @@ pub enum Op {
         view: Option<HeldView>,
         /// Bytes of keys and values at the most, about.
         bytes_max: u32,
-        /// Whether the pages have [`Exported::lifetimes`]. The first page decides for all.
-        wants_lifetimes: bool,
+        /// Whether the pages have [`Exported::ttls`]. The first page decides for all.
+        wants_ttls: bool,
     },
     /// Split the shard that holds this key, so that the key is the first one of the right part.
     Split {
@@ -188,9 +188,9 @@ pub struct Exported {
     pub end: Bytes,
     /// The start of the next page, and the view that it has to name; `None` at the end of the shard.
     pub next: Option<(Bytes, HeldView)>,
-    /// Each row with a lifetime by its place in the page, with the milliseconds that it had left at the moment of the
+    /// Each row with a TTL by its place in the page, with the milliseconds that it had left at the moment of the
     /// first page. `None` unless the export wants them.
-    pub lifetimes: Option<Vec<(usize, u64)>>,
+    pub ttls: Option<Vec<(usize, u64)>>,
 }
 
 /// A request to the leader of a shard.

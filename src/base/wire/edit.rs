@@ -27,7 +27,7 @@ impl Edit {
     pub fn since(&self) -> ClusterVersion {
         match self {
             Edit::Put(_) | Edit::Remove => ClusterVersion::FIRST,
-            Edit::Keep | Edit::Append(_) | Edit::Add(_) => ClusterVersion::LIFETIMES,
+            Edit::Keep | Edit::Append(_) | Edit::Add(_) => ClusterVersion::TTLS,
         }
     }
 

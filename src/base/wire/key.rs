@@ -44,7 +44,7 @@ impl When {
 
 /// How long a key stays after a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Lifetime {
+pub enum Ttl {
     /// As long as without the write.
     Keep,
     /// Until it is removed.
@@ -60,29 +60,29 @@ pub enum Lifetime {
     },
 }
 
-impl Lifetime {
-    /// Milliseconds of the longest lifetime, 1,000 years.
+impl Ttl {
+    /// Milliseconds of the longest TTL, 1,000 years.
     pub const MILLIS_MAX: u64 = 1000 * 366 * 24 * 3_600_000;
 
     /// Its length, if it begins one.
     pub fn millis(self) -> Option<u64> {
         match self {
-            Lifetime::Millis(millis) | Lifetime::Until { millis, .. } => Some(millis),
-            Lifetime::Keep | Lifetime::Forever => None,
+            Ttl::Millis(millis) | Ttl::Until { millis, .. } => Some(millis),
+            Ttl::Keep | Ttl::Forever => None,
         }
     }
 
     /// The expiry of a key after a write at this time of its shard.
     pub fn expiry(self, before: Option<u64>, time: u64) -> Option<u64> {
-        if self == Lifetime::Keep { before } else { self.millis().map(|millis| time.saturating_add(millis)) }
+        if self == Ttl::Keep { before } else { self.millis().map(|millis| time.saturating_add(millis)) }
     }
 
     /// The end that a client has named for a key, after a write.
     pub fn named_end(self, before: Option<u64>) -> Option<u64> {
         match self {
-            Lifetime::Keep => before,
-            Lifetime::Until { unix_end, .. } => Some(unix_end),
-            Lifetime::Forever | Lifetime::Millis(_) => None,
+            Ttl::Keep => before,
+            Ttl::Until { unix_end, .. } => Some(unix_end),
+            Ttl::Forever | Ttl::Millis(_) => None,
         }
     }
 }
@@ -103,8 +103,8 @@ pub enum ReadDetail {
     Value,
     /// The version.
     Version,
-    /// The rest of the lifetime.
-    Lifetime,
+    /// The rest of the TTL.
+    Ttl,
 }
 
 /// A write of one key.
@@ -116,8 +116,8 @@ pub struct Write {
     pub when: When,
     /// The change of the value.
     pub edit: Edit,
-    /// The lifetime from then on.
-    pub lifetime: Lifetime,
+    /// The key's TTL after the write.
+    pub ttl: Ttl,
     /// With an id, copies of the write change nothing. [`Write::once`] sets it.
     pub id: Option<WriteId>,
     /// The fields of [`Written`] that the sender needs.
@@ -138,9 +138,9 @@ pub enum WriteDetail {
 }
 
 impl Write {
-    /// A write without a condition, a lifetime or an id, whose sender needs no detail.
+    /// A write without a condition, a TTL or an id, whose sender needs no detail.
     pub fn plain(key: Bytes, edit: Edit) -> Write {
-        Write { key, when: When::Always, edit, lifetime: Lifetime::Forever, id: None, detail: WriteDetail::Done }
+        Write { key, when: When::Always, edit, ttl: Ttl::Forever, id: None, detail: WriteDetail::Done }
     }
 
     /// Its kind, for metrics and logs.
@@ -150,13 +150,13 @@ impl Write {
 
     /// Whether its effect and its answer are the same for any old value.
     pub fn is_blind(&self) -> bool {
-        let is_plain = self.when == When::Always && self.lifetime != Lifetime::Keep && self.id.is_none();
+        let is_plain = self.when == When::Always && self.ttl != Ttl::Keep && self.id.is_none();
         is_plain && self.detail < WriteDetail::OldValue && matches!(self.edit, Edit::Put(_) | Edit::Remove)
     }
 
-    /// Whether it needs the time of its shard: to begin a lifetime, or to forget its id later.
+    /// Whether the write needs the time of its shard: to begin a TTL, or to forget its id later.
     pub fn needs_time(&self) -> bool {
-        self.id.is_some() || self.lifetime.millis().is_some()
+        self.id.is_some() || self.ttl.millis().is_some()
     }
 }
 
@@ -167,7 +167,7 @@ pub struct Found {
     pub value: Value,
     /// See [`Versioned::version`].
     pub version: u64,
-    /// Milliseconds until the key is removed, if it has a lifetime; at least one.
+    /// Milliseconds until the key is removed, if it has a TTL; at least one.
     pub millis_left: Option<u64>,
 }
 

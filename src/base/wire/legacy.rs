@@ -14,8 +14,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::{
-    Answer, DataReply, Edit, Exported, Found, HeldView, Judged, Lifetime, Op, RangeAnswer, RangeOp, Read, ReadDetail,
-    Refusal, ScanDetail, Sequence, TxnAnswer, TxnOp, When, Write, WriteDetail, WriteId, Written, encode,
+    Answer, DataReply, Edit, Exported, Found, HeldView, Judged, Op, RangeAnswer, RangeOp, Read, ReadDetail, Refusal,
+    ScanDetail, Sequence, Ttl, TxnAnswer, TxnOp, When, Write, WriteDetail, WriteId, Written, encode,
 };
 use crate::types::{ClusterVersion, KeyRange, Order};
 
@@ -44,11 +44,11 @@ pub struct Conditional<'a>(Key<'a>, When, Change<'a>);
 
 /// The form of any write without an id. The flag asks for the old value.
 #[derive(Serialize, Deserialize)]
-pub struct Update<'a>(Key<'a>, When, Cow<'a, Edit>, Lifetime, bool);
+pub struct Update<'a>(Key<'a>, When, Cow<'a, Edit>, Ttl, bool);
 
 /// The form of a write with an id.
 #[derive(Serialize, Deserialize)]
-pub struct Once<'a>(Key<'a>, When, Change<'a>, Lifetime, WriteId);
+pub struct Once<'a>(Key<'a>, When, Change<'a>, Ttl, WriteId);
 
 /// A write in one of its forms. Requests and log entries share them.
 pub enum Form<'a> {
@@ -68,17 +68,17 @@ impl Form<'_> {
     /// The shortest form that expresses `write`.
     #[inline]
     pub fn of(write: &Write) -> Form<'_> {
-        let Write { ref key, when, ref edit, lifetime, id, detail } = *write;
+        let Write { ref key, when, ref edit, ttl, id, detail } = *write;
         let key = Borrowed(key);
         if let Some(id) = id {
-            return Form::Once(Once(key, when, write.change_with_id(), lifetime, id));
+            return Form::Once(Once(key, when, write.change_with_id(), ttl, id));
         }
-        let is_short = lifetime == Lifetime::Forever && detail <= WriteDetail::Version;
+        let is_short = ttl == Ttl::Forever && detail <= WriteDetail::Version;
         match (Change::of(edit), when, detail) {
             (Some(Change::Put(value)), When::Always, WriteDetail::Done) if is_short => Form::Set(Set(key, value)),
             (Some(Change::Remove), When::Always, WriteDetail::Done) if is_short => Form::Delete(Delete(key)),
             (Some(change), ..) if is_short => Form::Conditional(Conditional(key, when, change)),
-            _ => Form::Update(Update(key, when, Borrowed(edit), lifetime, detail == WriteDetail::OldValue)),
+            _ => Form::Update(Update(key, when, Borrowed(edit), ttl, detail == WriteDetail::OldValue)),
         }
     }
 
@@ -92,12 +92,12 @@ impl Form<'_> {
             Form::Conditional(Conditional(key, when, change)) => {
                 Write { when, detail: WriteDetail::Version, ..plain(key, change.into_edit()) }
             }
-            Form::Update(Update(key, when, edit, lifetime, wants_old)) => {
+            Form::Update(Update(key, when, edit, ttl, wants_old)) => {
                 let detail = if wants_old { WriteDetail::OldValue } else { WriteDetail::Number };
-                Write { when, lifetime, detail, ..plain(key, edit.into_owned()) }
+                Write { when, ttl, detail, ..plain(key, edit.into_owned()) }
             }
-            Form::Once(Once(key, when, change, lifetime, id)) => {
-                Write { when, lifetime, id: Some(id), detail: WriteDetail::Number, ..plain(key, change.into_edit()) }
+            Form::Once(Once(key, when, change, ttl, id)) => {
+                Write { when, ttl, id: Some(id), detail: WriteDetail::Number, ..plain(key, change.into_edit()) }
             }
         }
     }
@@ -126,13 +126,13 @@ impl Write {
     /// It panics unless the write is a put or a removal without the old value: a key remembers no more for a copy.
     pub fn once(self, name: &[u8]) -> Write {
         // A copy may come through a node of another build, which must find the same id.
-        let hash = xxh3_128(&encode(&(name, self.when, self.change_with_id(), self.lifetime)));
+        let hash = xxh3_128(&encode(&(name, self.when, self.change_with_id(), self.ttl)));
         Write { id: Some(WriteId::named(hash.to_be_bytes())), ..self }
     }
 
     /// As [`Self::once`], for a write at this place in a client session.
     pub fn in_session(self, sequence: Sequence) -> Write {
-        let id = WriteId::in_session(sequence, &(&self.key, self.when, self.change_with_id(), self.lifetime));
+        let id = WriteId::in_session(sequence, &(&self.key, self.when, self.change_with_id(), self.ttl));
         Write { id: Some(id), ..self }
     }
 
@@ -174,14 +174,14 @@ impl Op {
             OpForm::Once(Once(.., id)) if id.may_spill() => ClusterVersion::ID_BUCKETS,
             OpForm::Once(Once(.., id)) if id.user_of_key().is_some() => ClusterVersion::USER_WRITE_IDS,
             OpForm::Once(Once(.., id)) if id.sequence().is_some() => ClusterVersion::SESSIONS,
-            OpForm::Update(Update(_, _, _, Lifetime::Until { .. }, _))
-            | OpForm::Once(Once(_, _, _, Lifetime::Until { .. }, _)) => ClusterVersion::TRANSACTIONS,
+            OpForm::Update(Update(_, _, _, Ttl::Until { .. }, _))
+            | OpForm::Once(Once(_, _, _, Ttl::Until { .. }, _)) => ClusterVersion::TRANSACTIONS,
             OpForm::Txn(op) => op.since(),
             OpForm::Get(_) | OpForm::Set(_) | OpForm::Delete(_) => ClusterVersion::FIRST,
             OpForm::Scan(..) | OpForm::Export(..) | OpForm::Split(_) => ClusterVersion::FIRST,
             OpForm::GetVersioned(_) | OpForm::Conditional(_) => ClusterVersion::CONDITIONS,
-            OpForm::GetTimed(_) => ClusterVersion::LIFETIMES,
-            OpForm::Update(Update(_, _, edit, ..)) => edit.since().max(ClusterVersion::LIFETIMES),
+            OpForm::GetTimed(_) => ClusterVersion::TTLS,
+            OpForm::Update(Update(_, _, edit, ..)) => edit.since().max(ClusterVersion::TTLS),
             OpForm::Once(_) => ClusterVersion::WRITE_IDS,
             OpForm::ExportTimed(..) => ClusterVersion::REPORTS,
             OpForm::Range(_) => ClusterVersion::RANGES,
@@ -198,7 +198,7 @@ impl OpForm<'_> {
         match op {
             Op::Read(Read { key, detail: ReadDetail::Value }) => OpForm::Get(Borrowed(key)),
             Op::Read(Read { key, detail: ReadDetail::Version }) => OpForm::GetVersioned(Borrowed(key)),
-            Op::Read(Read { key, detail: ReadDetail::Lifetime }) => OpForm::GetTimed(Borrowed(key)),
+            Op::Read(Read { key, detail: ReadDetail::Ttl }) => OpForm::GetTimed(Borrowed(key)),
             Op::Write(write) => match Form::of(write) {
                 Form::Set(form) => OpForm::Set(form),
                 Form::Delete(form) => OpForm::Delete(form),
@@ -218,8 +218,8 @@ impl OpForm<'_> {
                 };
                 form(Borrowed(range), *rows_max, *bytes_max)
             }
-            Op::Export { from, view, bytes_max, wants_lifetimes } => {
-                let form = if *wants_lifetimes { OpForm::ExportTimed } else { OpForm::Export };
+            Op::Export { from, view, bytes_max, wants_ttls } => {
+                let form = if *wants_ttls { OpForm::ExportTimed } else { OpForm::Export };
                 form(Borrowed(from), *view, *bytes_max)
             }
             Op::Split { key, pins: true } => OpForm::Split(Borrowed(key)),
@@ -231,11 +231,11 @@ impl OpForm<'_> {
 
     fn into_op(self) -> Op {
         let read = |key: Key, detail| Op::Read(Read { key: key.into_owned(), detail });
-        let export = |from: Key, view, bytes_max, wants_lifetimes| Op::Export {
+        let export = |from: Key, view, bytes_max, wants_ttls| Op::Export {
             from: from.into_owned(),
             view,
             bytes_max,
-            wants_lifetimes,
+            wants_ttls,
         };
         let scan = |range: Cow<KeyRange>, rows_max, bytes_max, detail| Op::Scan {
             range: range.into_owned(),
@@ -247,7 +247,7 @@ impl OpForm<'_> {
         match self {
             OpForm::Get(key) => read(key, ReadDetail::Value),
             OpForm::GetVersioned(key) => read(key, ReadDetail::Version),
-            OpForm::GetTimed(key) => read(key, ReadDetail::Lifetime),
+            OpForm::GetTimed(key) => read(key, ReadDetail::Ttl),
             OpForm::Set(form) => Op::Write(Form::Set(form).into_write()),
             OpForm::Delete(form) => Op::Write(Form::Delete(form).into_write()),
             OpForm::Conditional(form) => Op::Write(Form::Conditional(form).into_write()),
@@ -319,10 +319,10 @@ impl ReplyForm<'_> {
             },
             DataReply::Done(Answer::Rows { rows, next }) => ReplyForm::Rows(Borrowed(rows), Borrowed(next)),
             DataReply::Done(Answer::Counted { keys, next }) => ReplyForm::Counted(*keys, Borrowed(next)),
-            DataReply::Done(Answer::Exported(Exported { rows, end, next, lifetimes })) => {
+            DataReply::Done(Answer::Exported(Exported { rows, end, next, ttls })) => {
                 let page = Page(Borrowed(rows), Borrowed(end), Borrowed(next));
-                match lifetimes {
-                    Some(lifetimes) => ReplyForm::ExportedTimed(page, Borrowed(lifetimes)),
+                match ttls {
+                    Some(ttls) => ReplyForm::ExportedTimed(page, Borrowed(ttls)),
                     None => ReplyForm::Exported(page),
                 }
             }
@@ -338,7 +338,7 @@ impl ReplyForm<'_> {
         match detail {
             ReadDetail::Value => ReplyForm::Value(found.map(|(_, _, value)| value)),
             ReadDetail::Version => ReplyForm::Versioned(found.map(|(version, _, value)| (version, value))),
-            ReadDetail::Lifetime => ReplyForm::Timed(found),
+            ReadDetail::Ttl => ReplyForm::Timed(found),
         }
     }
 
@@ -348,9 +348,9 @@ impl ReplyForm<'_> {
                 found.map(|(version, millis_left, value)| Found { value: value.into_owned(), version, millis_left });
             Answer::Found(found, detail)
         };
-        let exported = |Page(rows, end, next), lifetimes| {
+        let exported = |Page(rows, end, next), ttls| {
             let (rows, end, next) = (rows.into_owned(), end.into_owned(), next.into_owned());
-            Answer::Exported(Exported { rows, end, next, lifetimes })
+            Answer::Exported(Exported { rows, end, next, ttls })
         };
         DataReply::Done(match self {
             ReplyForm::Refused(refusal) => return DataReply::Refused(refusal.into_owned()),
@@ -359,7 +359,7 @@ impl ReplyForm<'_> {
             ReplyForm::Versioned(versioned) => {
                 found(versioned.map(|(version, value)| (version, None, value)), ReadDetail::Version)
             }
-            ReplyForm::Timed(timed) => found(timed, ReadDetail::Lifetime),
+            ReplyForm::Timed(timed) => found(timed, ReadDetail::Ttl),
             ReplyForm::Written => Answer::Written(Written::DONE),
             ReplyForm::Judged(judged) => {
                 Answer::Written(Written { judged, detail: WriteDetail::Version, ..Written::DONE })
@@ -371,7 +371,7 @@ impl ReplyForm<'_> {
             ReplyForm::Rows(rows, next) => Answer::Rows { rows: rows.into_owned(), next: next.into_owned() },
             ReplyForm::Counted(keys, next) => Answer::Counted { keys, next: next.into_owned() },
             ReplyForm::Exported(page) => exported(page, None),
-            ReplyForm::ExportedTimed(page, lifetimes) => exported(page, Some(lifetimes.into_owned())),
+            ReplyForm::ExportedTimed(page, ttls) => exported(page, Some(ttls.into_owned())),
             ReplyForm::Txn(answer) => Answer::Txn(answer.into_owned()),
             ReplyForm::Range(answer) => Answer::Range(answer.into_owned()),
         })
@@ -407,8 +407,8 @@ mod tests {
         assert_eq!(&decode::<T>(&bytes).unwrap(), value);
     }
 
-    fn write(when: When, edit: Edit, lifetime: Lifetime, detail: WriteDetail) -> Write {
-        Write { key: "k".into(), when, edit, lifetime, id: None, detail }
+    fn write(when: When, edit: Edit, ttl: Ttl, detail: WriteDetail) -> Write {
+        Write { key: "k".into(), when, edit, ttl, id: None, detail }
     }
 
     fn put() -> Edit {
@@ -417,10 +417,10 @@ mod tests {
 
     #[test]
     fn requests_keep_their_bytes_and_their_cluster_versions() {
-        use {Lifetime::*, WriteDetail::*};
+        use {Ttl::*, WriteDetail::*};
         let read = |detail| Op::Read(Read { key: "k".into(), detail });
-        let op = |when, edit, lifetime, detail| Op::Write(write(when, edit, lifetime, detail));
-        let export = |view, wants_lifetimes| Op::Export { from: "k".into(), view, bytes_max: 9, wants_lifetimes };
+        let op = |when, edit, ttl, detail| Op::Write(write(when, edit, ttl, detail));
+        let export = |view, wants_ttls| Op::Export { from: "k".into(), view, bytes_max: 9, wants_ttls };
         let range = KeyRange { start: "a".into(), end: "z".into() };
         let once =
             Write { id: Some(WriteId::named(*b"0123456789abcdef")), ..write(When::Absent, put(), Millis(9), Number) };
@@ -438,7 +438,7 @@ mod tests {
             (read(ReadDetail::Version), b"\x06\x01k", 2),
             (op(When::Always, put(), Forever, Version), b"\x07\x01k\x00\x00\x01v", 2),
             (op(When::Version(7), Edit::Remove, Forever, Version), b"\x07\x01k\x03\x07\x01", 2),
-            (read(ReadDetail::Lifetime), b"\x08\x01k", 3),
+            (read(ReadDetail::Ttl), b"\x08\x01k", 3),
             (op(When::Always, put(), Forever, Number), b"\x09\x01k\x00\x01\x01v\x01\x00", 3),
             (op(When::Present, Edit::Keep, Millis(9), OldValue), b"\x09\x01k\x02\x00\x02\x09\x01", 3),
             (op(When::Absent, Edit::Remove, Forever, OldValue), b"\x09\x01k\x01\x02\x01\x01", 3),
@@ -463,8 +463,7 @@ mod tests {
             Done(Answer::Written(Written { judged: Judged { is_done, version }, number, old, detail }))
         };
         let rows = || vec![("k".into(), "v".into())];
-        let page =
-            |next, lifetimes| Done(Answer::Exported(Exported { rows: rows(), end: "z".into(), next, lifetimes }));
+        let page = |next, ttls| Done(Answer::Exported(Exported { rows: rows(), end: "z".into(), next, ttls }));
         let replies: [(DataReply, &[u8]); 15] = [
             (found(0, None, ReadDetail::Value), b"\x00\x01\x01v"),
             (Done(Answer::Found(None, ReadDetail::Value)), b"\x00\x00"),
@@ -476,8 +475,8 @@ mod tests {
             (found(7, None, ReadDetail::Version), b"\x06\x01\x07\x01v"),
             (Done(Answer::Found(None, ReadDetail::Version)), b"\x06\x00"),
             (written(false, Some(7), 0, None, Version), b"\x07\x00\x01\x07"),
-            (found(7, Some(9), ReadDetail::Lifetime), b"\x08\x01\x07\x01\x09\x01v"),
-            (Done(Answer::Found(None, ReadDetail::Lifetime)), b"\x08\x00"),
+            (found(7, Some(9), ReadDetail::Ttl), b"\x08\x01\x07\x01\x09\x01v"),
+            (Done(Answer::Found(None, ReadDetail::Ttl)), b"\x08\x00"),
             (written(true, Some(7), -2, None, Number), b"\x09\x01\x01\x07\x00\x03"),
             (written(true, None, 0, Some("v".into()), OldValue), b"\x09\x01\x00\x01\x01v\x00"),
             (page(None, Some(vec![(0, 9)])), b"\x0a\x01\x01k\x01v\x01z\x00\x01\x00\x09"),
@@ -487,7 +486,7 @@ mod tests {
 
     #[test]
     fn an_id_is_the_hash_that_the_releases_compute() {
-        let id = |edit| write(When::Version(7), edit, Lifetime::Millis(9), WriteDetail::Version).once(b"id").id;
+        let id = |edit| write(When::Version(7), edit, Ttl::Millis(9), WriteDetail::Version).once(b"id").id;
         let hash = |bytes: &[u8]| Some(WriteId::named(xxh3_128(bytes).to_be_bytes()));
         assert_eq!(id(put()), hash(b"\x0b\x02id\x03\x07\x00\x01v\x02\x09"));
         assert_eq!(id(Edit::Remove), hash(b"\x0b\x02id\x03\x07\x01\x02\x09"));
@@ -499,8 +498,8 @@ mod tests {
         let mut writes = Vec::new();
         for when in [When::Always, When::Absent, When::Present, When::Version(7)] {
             for edit in [Edit::Keep, put(), Edit::Remove, Edit::Append("v".into()), Edit::Add(1)] {
-                for lifetime in [Lifetime::Keep, Lifetime::Forever, Lifetime::Millis(9)] {
-                    let with = |detail| write(when, edit.clone(), lifetime, detail);
+                for ttl in [Ttl::Keep, Ttl::Forever, Ttl::Millis(9)] {
+                    let with = |detail| write(when, edit.clone(), ttl, detail);
                     writes.extend([Done, Version, Number, OldValue].map(with));
                     writes.extend(Change::of(&edit).map(|_| with(Version).once(b"id")));
                 }

@@ -54,7 +54,7 @@ pub use forward::{Forward, Forwarded};
 #[doc(hidden)]
 pub use goodbye::Goodbye;
 pub use health::{Health, Oversight, Problem, ProblemCode, Severity};
-pub use key::{Found, Judged, Lifetime, Read, ReadDetail, Value, Versioned, When, Write, WriteDetail, Written};
+pub use key::{Found, Judged, Read, ReadDetail, Ttl, Value, Versioned, When, Write, WriteDetail, Written};
 pub use knowledge::{Inventory, Knowledge, Policy};
 pub use nodes::{MemberInfo, StoreInfo, StoreState};
 pub use program::{Change, KEYS_MAX, KeyUse, Program, Ran, Slot, Step, StepResult, Test};

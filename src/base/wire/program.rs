@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::{Edit, Found, Lifetime, When, WriteId, encode, encoded_bytes, shared};
+use super::{Edit, Found, Ttl, When, WriteId, encode, encoded_bytes, shared};
 
 /// Keys of one transaction.
 pub const KEYS_MAX: usize = 1024;
@@ -40,8 +40,8 @@ pub enum Step {
     /// Read a key.
     Get(#[serde(deserialize_with = "shared::bytes")] Bytes),
     /// Change a key.
-    Write(#[serde(deserialize_with = "shared::bytes")] Bytes, Edit, Lifetime),
-    /// Give `to` the value and the lifetime of `from`. If `from` is missing, nothing changes.
+    Write(#[serde(deserialize_with = "shared::bytes")] Bytes, Edit, Ttl),
+    /// Give `to` the value and the TTL of `from`. If `from` is missing, nothing changes.
     Copy {
         /// The key that is read.
         from: Bytes,
@@ -75,18 +75,18 @@ impl KeyUse {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
     /// It gets this value.
-    Put(#[serde(deserialize_with = "shared::bytes")] Bytes, Lifetime),
+    Put(#[serde(deserialize_with = "shared::bytes")] Bytes, Ttl),
     /// It keeps its value, if it has one, and gets a new version.
-    Keep(Lifetime),
+    Keep(Ttl),
     /// It is removed. A key that was missing has come and gone.
     Remove,
 }
 
 impl Change {
-    /// This change when so many milliseconds of its lifetime have passed.
+    /// This change when so many milliseconds of its TTL have passed.
     pub fn after(mut self, passed: u64) -> Change {
-        if let Change::Put(_, lifetime) | Change::Keep(lifetime) = &mut self
-            && let Lifetime::Millis(millis) | Lifetime::Until { millis, .. } = lifetime
+        if let Change::Put(_, ttl) | Change::Keep(ttl) = &mut self
+            && let Ttl::Millis(millis) | Ttl::Until { millis, .. } = ttl
         {
             *millis = millis.saturating_sub(passed).max(1);
         }
@@ -203,9 +203,9 @@ impl Program {
         keys.iter().position(|(_, key_use)| key_use.may_write)
     }
 
-    /// Whether it may begin a lifetime.
+    /// Whether the program may begin a TTL.
     pub fn needs_time(&self) -> bool {
-        self.steps().any(|step| matches!(step, Step::Write(_, _, lifetime) if lifetime.millis().is_some()))
+        self.steps().any(|step| matches!(step, Step::Write(_, _, ttl) if ttl.millis().is_some()))
     }
 
     /// The bytes of each value that it writes.
@@ -291,15 +291,15 @@ impl Step {
     }
 
     fn run(&self, slots: &mut [Slot], value_bytes_max: u64) -> Result<StepResult, String> {
-        let (key, edit, lifetime, is_copy) = match self {
+        let (key, edit, ttl, is_copy) = match self {
             Step::Get(key) => return Ok(StepResult::Found(slot(slots, key).found.clone())),
-            Step::Write(key, edit, lifetime) => (key, edit.clone(), *lifetime, false),
+            Step::Write(key, edit, ttl) => (key, edit.clone(), *ttl, false),
             Step::Copy { from, to } => {
                 let Some(Found { value, millis_left, .. }) = slot(slots, from).found.clone() else {
                     let version = slot(slots, to).found.as_ref().map(|found| found.version);
                     return Ok(StepResult::Written { was_there: false, version, number: 0 });
                 };
-                (to, Edit::Put(value), millis_left.map_or(Lifetime::Forever, Lifetime::Millis), true)
+                (to, Edit::Put(value), millis_left.map_or(Ttl::Forever, Ttl::Millis), true)
             }
         };
         let slot = slot(slots, key);
@@ -307,22 +307,22 @@ impl Step {
         let is_kept = matches!(edit, Edit::Keep);
         let (value, number) = edit.result(slot.found.as_ref().map(|found| &found.value), value_bytes_max)?;
         if slot.found.is_none() && value.is_none() {
-            slot.change.get_or_insert(Change::Keep(Lifetime::Keep));
+            slot.change.get_or_insert(Change::Keep(Ttl::Keep));
             return Ok(StepResult::Written { was_there, version: None, number });
         }
         let earlier = slot.change.take();
-        let lifetime = match (lifetime, &earlier) {
-            (Lifetime::Keep, Some(Change::Put(_, earlier) | Change::Keep(earlier))) => *earlier,
-            (Lifetime::Keep, Some(Change::Remove)) => Lifetime::Forever,
-            _ => lifetime,
+        let ttl = match (ttl, &earlier) {
+            (Ttl::Keep, Some(Change::Put(_, earlier) | Change::Keep(earlier))) => *earlier,
+            (Ttl::Keep, Some(Change::Remove)) => Ttl::Forever,
+            _ => ttl,
         };
         let before = slot.found.take().and_then(|found| found.millis_left);
-        let millis_left = if lifetime == Lifetime::Keep { before } else { lifetime.millis() };
+        let millis_left = if ttl == Ttl::Keep { before } else { ttl.millis() };
         slot.found = value.clone().map(|value| Found { value, version: slot.next_version, millis_left });
         slot.change = Some(match value {
             None => Change::Remove,
-            Some(_) if is_kept && !matches!(earlier, Some(Change::Put(..))) => Change::Keep(lifetime),
-            Some(value) => Change::Put(value, lifetime),
+            Some(_) if is_kept && !matches!(earlier, Some(Change::Put(..))) => Change::Keep(ttl),
+            Some(value) => Change::Put(value, ttl),
         });
         Ok(StepResult::Written { was_there, version: slot.found.as_ref().map(|found| found.version), number })
     }
@@ -343,13 +343,13 @@ mod tests {
         Ok((ran, slots.into_iter().filter_map(|slot| Some((slot.key, slot.change?))).collect()))
     }
 
-    fn write(key: &'static str, edit: Edit, lifetime: Lifetime) -> Step {
-        Step::Write(key.into(), edit, lifetime)
+    fn write(key: &'static str, edit: Edit, ttl: Ttl) -> Step {
+        Step::Write(key.into(), edit, ttl)
     }
 
     #[test]
     fn one_condition_that_fails_selects_the_other_branch() {
-        let then = || vec![write("a", Edit::Remove, Lifetime::Forever)];
+        let then = || vec![write("a", Edit::Remove, Ttl::Forever)];
         let conditions =
             |value: &'static str| vec![("b".into(), Test::When(When::Absent)), ("a".into(), Test::Value(value.into()))];
         assert_eq!(evaluate(conditions("1"), then()).unwrap().1, [("a".into(), Change::Remove)].into());
@@ -359,7 +359,7 @@ mod tests {
 
     #[test]
     fn the_steps_of_a_key_become_one_change() {
-        use Lifetime::*;
+        use Ttl::*;
         let change = |key: &str, steps| evaluate(Vec::new(), steps).unwrap().1.remove(key.as_bytes());
         let add = || write("a", Edit::Add(1), Keep);
         assert_eq!(change("a", vec![add(), add()]), Some(Change::Put("3".into(), Keep)));
@@ -379,16 +379,16 @@ mod tests {
     }
 
     #[test]
-    fn time_shortens_only_a_lifetime_that_begins() {
-        let until = |millis| Change::Keep(Lifetime::Until { millis, unix_end: 99 });
+    fn time_shortens_only_a_ttl_that_begins() {
+        let until = |millis| Change::Keep(Ttl::Until { millis, unix_end: 99 });
         assert_eq!((until(9).after(4), until(9).after(40)), (until(5), until(1)));
-        assert_eq!(Change::Keep(Lifetime::Keep).after(4), Change::Keep(Lifetime::Keep));
+        assert_eq!(Change::Keep(Ttl::Keep).after(4), Change::Keep(Ttl::Keep));
     }
 
     #[test]
     fn a_step_that_does_not_fit_fails_the_program() {
-        let put = |value: Bytes| write("b", Edit::Put(value), Lifetime::Forever);
-        let error = evaluate(Vec::new(), vec![put("x".into()), write("b", Edit::Add(1), Lifetime::Keep)]).unwrap_err();
+        let put = |value: Bytes| write("b", Edit::Put(value), Ttl::Forever);
+        let error = evaluate(Vec::new(), vec![put("x".into()), write("b", Edit::Add(1), Ttl::Keep)]).unwrap_err();
         assert!(error.starts_with("step 2: value is not an integer"), "{error}");
         let gets = std::iter::repeat_n(Step::Get("b".into()), 9);
         let error = evaluate(Vec::new(), [put(vec![0; 1 << 20].into())].into_iter().chain(gets).collect()).unwrap_err();

@@ -49,11 +49,11 @@ pub(super) fn keys<'de, D: Deserializer<'de>, T: Deserialize<'de>>(reader: D) ->
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::{Edit, Lifetime, Program, Step, Test, When, decode, encode};
+    use crate::wire::{Edit, Program, Step, Test, Ttl, When, decode, encode};
 
     #[test]
     fn only_bytes_of_the_source_are_shared_and_only_meanwhile() {
-        let put = |value: &'static str| Step::Write("key".into(), Edit::Put(value.into()), Lifetime::Forever);
+        let put = |value: &'static str| Step::Write("key".into(), Edit::Put(value.into()), Ttl::Forever);
         let conditions = vec![("key".into(), Test::When(When::Present))];
         let program = Program { conditions, then: vec![put("value")], otherwise: vec![put("")] };
         let [source, other] = [(); 2].map(|()| Bytes::from(encode(&program)));

@@ -46,13 +46,13 @@ pub struct LockOwner {
 pub struct Seen {
     /// `None` where it is missing.
     pub found: Option<Found>,
-    /// The Unix time in milliseconds at which its lifetime ends, if a client has named one.
+    /// The Unix time in milliseconds at which the key's TTL ends, if a client has named one.
     pub unix_end: Option<u64>,
     /// The revision of the key's shard. Where the key is locked for a write, the version that the write gives it.
     pub revision: u64,
     /// The key was not removed after this revision.
     pub removed: u64,
-    /// Whether a transaction may have written the key without that showing yet, or the key's lifetime is over. Never
+    /// Whether a transaction may have written the key without that showing yet, or the key's TTL is over. Never
     /// set for the owner of the key's lock.
     pub is_in_doubt: bool,
 }

@@ -75,18 +75,18 @@ pub struct Changed {
 /// The kinds of changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Happened {
-    /// The key got a value, or another lifetime.
+    /// The key got a value, or another TTL.
     Put {
         /// The value.
         value: Value,
         /// Its version. That of a transaction's write is below the revision.
         version: u64,
-        /// The milliseconds that it had left then, if it has a lifetime.
+        /// The milliseconds that the key had left at this change, if it has a TTL.
         millis_left: Option<u64>,
     },
     /// The key existed, and a client removed it.
     Delete,
-    /// Its lifetime was over.
+    /// The key's TTL was over.
     Expire,
     /// All keys from this one on are gone, up to an end; an empty end is that of the key space.
     DeleteRange(Bytes),

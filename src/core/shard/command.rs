@@ -53,7 +53,7 @@ pub enum Command {
         /// Whether an administrator has asked for it, so that no merge removes the border by itself.
         is_pinned: bool,
     },
-    /// Remove values of these keys whose lifetime is over, and writes that are to be forgotten.
+    /// Remove values of these keys whose TTL is over, and writes that are to be forgotten.
     Expire {
         /// The version of the shard's epoch at the proposal; a split since then makes it stale.
         epoch_version: u64,

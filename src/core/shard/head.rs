@@ -1,5 +1,5 @@
 //! Rows without their values. The B-tree has the first bytes and the hash of each long value, so a write, a split, a
-//! sweep and the walk for lifetimes need no read from the file of long values, which could wait for the disk. Only a
+//! sweep and the walk for TTLs need no read from the file of long values, which could wait for the disk. Only a
 //! row with a long head is read: one with a lock, a write id or a named end, or with very large numbers.
 
 use bytes::Bytes;

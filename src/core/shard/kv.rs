@@ -44,7 +44,7 @@ pub struct KvMachine {
     pub(super) preparation: Option<Preparation>,
     /// Grows with each write. A value's version is the revision of its write.
     pub(crate) revision: u64,
-    /// The time of the shard in milliseconds: the latest that an applied entry had. Zero until a key gets a lifetime:
+    /// The time of the shard in milliseconds: the latest that an applied entry had. Zero until a key gets a TTL:
     /// then there is no field, as older builds have it.
     #[serde(deserialize_with = "zero_if_missing")]
     pub(super) time: u64,
@@ -239,7 +239,7 @@ impl KvMachine {
         self.preparation.as_ref()
     }
 
-    /// The time of the shard in milliseconds, as the last entry with a time had it. Zero if no key ever had a lifetime.
+    /// The time of the shard in milliseconds, as the last entry with a time had it. Zero if no key ever had a TTL.
     pub fn time(&self) -> u64 {
         self.time
     }

@@ -143,7 +143,7 @@ mod tests {
     use super::*;
     use crate::{
         types::{PeerRole, StoreId},
-        wire::{Edit, Lifetime, VERSION, When, Write, WriteDetail, decode, encode},
+        wire::{Edit, Ttl, VERSION, When, Write, WriteDetail, decode, encode},
     };
 
     /// The bytes are those in the logs of the releases, after the version byte.
@@ -155,7 +155,7 @@ mod tests {
         let plain = Proposal::plain(epoch_version);
         let put = Write::plain("k".into(), Edit::Put("v".into()));
         let conditional = Write { when: When::Version(8), detail: WriteDetail::Version, ..put.clone() };
-        let timed = Write { lifetime: Lifetime::Millis(9), detail: WriteDetail::OldValue, ..put.clone() };
+        let timed = Write { ttl: Ttl::Millis(9), detail: WriteDetail::OldValue, ..put.clone() };
         let once = Write { detail: WriteDetail::Number, ..put.clone() }.once(b"id");
         let once_bytes = [b"\x09\x04\x01k\x00\x00\x01v\x01", &once.id.unwrap().bytes()[..], b"\x03"].concat();
         let commands: [(Command, &[u8]); 10] = [

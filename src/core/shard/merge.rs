@@ -5,7 +5,7 @@
 //! Invariants:
 //! - a frozen shard changes nothing but its members, so each copy of its rows is final;
 //! - a shard is absorbed once, however often and late `Absorb` arrives;
-//! - no counter of either shard goes back, and no lifetime gets shorter.
+//! - no counter of either shard goes back, and no TTL gets shorter.
 
 use super::{Event, KvMachine, Reply, Row, Sums, kv::Stored, removals::Removals};
 use crate::{

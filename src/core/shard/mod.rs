@@ -6,7 +6,7 @@
 //!   deterministic no-op with a reply that says so;
 //! - [`Sums`] are exact: keys and values of the range, counted as entries apply, those of both halves of a split too;
 //! - rows are keyed by the user's key alone, so a split moves nothing. The value has a head, see [`Row`];
-//! - conditions and lifetimes are judged when an entry is applied, with what stands in the log and in the rows alone.
+//! - conditions and TTLs are judged when an entry is applied, with what stands in the log and in the rows alone.
 
 mod boundary;
 mod buckets;

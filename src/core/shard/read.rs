@@ -39,7 +39,7 @@ pub(crate) enum Unread {
     /// The values of these keys have expired at these times of the shard, and are not removed yet. Without keys, the
     /// log only lacks a recent time.
     Expired(Vec<(Bytes, u64)>),
-    /// The read asks for the rest of a lifetime, and this follower lacks its leader's time.
+    /// The read asks for the rest of a TTL, and this follower lacks its leader's time.
     NoTime,
     /// The key is locked, and the read must wait until the lock owner releases it.
     Locked(Box<Blocked>),
@@ -118,7 +118,7 @@ pub(crate) fn scan(
     }))
 }
 
-/// As [`scan`], with versions and the lifetimes at this `time`, and with the revision of the view.
+/// As [`scan`], with versions and the TTLs at this `time`, and with the revision of the view.
 /// A page of no rows reaches to the end of the shard.
 pub(crate) fn list(
     shard: &ShardView,

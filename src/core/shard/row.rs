@@ -31,7 +31,8 @@ pub struct Row {
     pub writes: RecentWrites,
     /// The lock that a transaction has on the key.
     pub lock: Option<Box<RowLock>>,
-    /// The Unix time in milliseconds that a client has named for the end of the lifetime. It is void without one.
+    /// The Unix time in milliseconds that a client has named for the end of the TTL. It is ignored if the key has no
+    /// TTL.
     pub named_end: Option<u64>,
 }
 
@@ -51,7 +52,7 @@ pub struct RowLock {
 pub struct Content {
     /// The revision of the write that left this value.
     pub version: u64,
-    /// The time of the shard, in milliseconds, after which the key is removed, if it has a lifetime.
+    /// The time of the shard, in milliseconds, after which the key is removed, if it has a TTL.
     pub expiry: Option<u64>,
     /// The value.
     pub value: Value,
@@ -73,7 +74,7 @@ impl Content {
 type Head = (Option<(u64, Option<u64>)>, RecentWrites, Option<Box<RowLock>>, Option<u64>);
 
 impl Row {
-    /// The named end, if the key has a lifetime.
+    /// The named end, if the key has a TTL.
     pub(crate) fn unix_end(&self) -> Option<u64> {
         self.named_end.filter(|_| self.content.as_ref().is_some_and(|content| content.expiry.is_some()))
     }
@@ -242,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_without_a_lifetime_is_as_the_first_build_wrote_it() {
+    fn a_row_without_a_ttl_is_as_the_first_build_wrote_it() {
         assert_eq!(&row(300, None, b"value").encode().unwrap()[..], b"\0\xac\x02value");
     }
 }

@@ -24,8 +24,8 @@ use crate::{
     threshold::{Threshold, threshold},
     types::Cause,
     wire::{
-        Change, Effect, Found, Judged, Lifetime, LockOwner, Program, Ran, Remember, Replay, Seen, Settlements, Slot,
-        Take, TxnAnswer, TxnId, TxnOp, WriteId, encoded_bytes,
+        Change, Effect, Found, Judged, LockOwner, Program, Ran, Remember, Replay, Seen, Settlements, Slot, Take, Ttl,
+        TxnAnswer, TxnId, TxnOp, WriteId, encoded_bytes,
     },
 };
 
@@ -117,7 +117,7 @@ impl Applying<'_> {
         open.sums = self.machine.replace(open.key.clone(), before, &open.row, cause, self.batch);
     }
 
-    /// A transaction finds no value whose lifetime is over, and no later request may find it either.
+    /// A transaction finds no value whose TTL is over, and no later request may find it either.
     fn remove_if_expired(&mut self, open: &mut Open) {
         let expiry = open.row.content.as_ref().and_then(|content| content.expiry);
         if expiry.is_some_and(|expiry| expiry < self.machine.time) {
@@ -423,15 +423,15 @@ impl Applying<'_> {
 }
 
 fn apply(Effect { version, change, remember }: Effect, row: &mut Row, bucket: Option<&mut Bucket>, time: u64) {
-    let mut put = |value: Option<Bytes>, lifetime: Lifetime| {
-        let expiry = lifetime.expiry(row.content.as_ref().and_then(|old| old.expiry), time);
+    let mut put = |value: Option<Bytes>, ttl: Ttl| {
+        let expiry = ttl.expiry(row.content.as_ref().and_then(|old| old.expiry), time);
         let value = value.or_else(|| row.content.take().map(|old| old.value));
         row.content = value.map(|value| Content { version, expiry, value });
-        row.named_end = lifetime.named_end(row.named_end);
+        row.named_end = ttl.named_end(row.named_end);
     };
     match change {
-        Some(Change::Put(value, lifetime)) => put(Some(value), lifetime),
-        Some(Change::Keep(lifetime)) => put(None, lifetime),
+        Some(Change::Put(value, ttl)) => put(Some(value), ttl),
+        Some(Change::Keep(ttl)) => put(None, ttl),
         Some(Change::Remove) => row.content = None,
         None => {}
     }

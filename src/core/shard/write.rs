@@ -8,14 +8,14 @@ use crate::{
     planted,
     probe::probe,
     types::Cause,
-    wire::{Edit, Judged, Lifetime, When, Write, WriteDetail, WriteId, Written},
+    wire::{Edit, Judged, Ttl, When, Write, WriteDetail, WriteId, Written},
 };
 
 impl KvMachine {
     /// Changes nothing if the range has changed since the proposal.
     pub(super) fn write(&mut self, write: Write, proposal: Proposal, batch: &mut Batch) -> Result<Reply, EngineError> {
         let needs_value = needs_old_value(&write);
-        let Write { key, when, edit, lifetime, id, detail } = write;
+        let Write { key, when, edit, ttl, id, detail } = write;
         let Proposal { epoch_version, value_bytes_max, time } = proposal;
         if !self.is_current(epoch_version, &key) {
             probe!(Writes, "a write is applied after a split that overtook it");
@@ -50,7 +50,7 @@ impl KvMachine {
             "a write meets a value that has expired and is not removed yet"
         );
         let is_done = when.holds(old.as_ref().map(|old| old.version));
-        let changed = if is_done { self.change(&old, edit, lifetime, value_bytes_max) } else { Ok((old.clone(), 0)) };
+        let changed = if is_done { self.change(&old, edit, ttl, value_bytes_max) } else { Ok((old.clone(), 0)) };
         let (content, number) = match changed {
             Ok(changed) => changed,
             Err(why) => return Ok(Reply::Invalid(why)),
@@ -66,8 +66,7 @@ impl KvMachine {
             None => {}
         }
         probe!(Writes, !is_done && id.is_some(), "a write with an id is remembered although its condition fails");
-        let row =
-            Row { content, writes, lock, named_end: if is_done { lifetime.named_end(named_end) } else { named_end } };
+        let row = Row { content, writes, lock, named_end: if is_done { ttl.named_end(named_end) } else { named_end } };
         if is_done || id.is_some_and(WriteId::is_kept_in_row) {
             let stored = Stored::with_sums(sums, old.as_ref());
             self.replace(key, stored, &row, Cause::Write { id: id.map(WriteId::bytes), is_done }, batch);
@@ -81,16 +80,16 @@ impl KvMachine {
         &mut self,
         old: &Option<Content>,
         edit: Edit,
-        lifetime: Lifetime,
+        ttl: Ttl,
         value_bytes_max: u64,
     ) -> Result<(Option<Content>, i64), String> {
         let (value, number) = edit.result(old.as_ref().map(|old| &old.value), value_bytes_max)?;
         self.revision += 1;
-        let expiry = lifetime.expiry(old.as_ref().and_then(|old| old.expiry), self.time);
+        let expiry = ttl.expiry(old.as_ref().and_then(|old| old.expiry), self.time);
         Ok((value.map(|value| Content { version: self.revision, expiry, value }), number))
     }
 
-    /// Removes values of these keys whose lifetime is over, and writes that are to be forgotten.
+    /// Removes values of these keys whose TTL is over, and writes that are to be forgotten.
     /// The keys may have been written again since the proposal.
     pub(super) fn expire(
         &mut self,

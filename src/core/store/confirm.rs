@@ -29,9 +29,8 @@ impl Store {
     /// Keeps the questions and answers of `store` for the next turn, which looks for expired keys before.
     pub(super) fn take_confirmations(&mut self, store: StoreId, confirmations: Vec<Confirmation>) {
         self.hear_store(store);
-        self.dirty.extend(
-            confirmations.iter().map(|known| known.shard).filter(|shard| self.features.lifetimes.has_clock(*shard)),
-        );
+        self.dirty
+            .extend(confirmations.iter().map(|known| known.shard).filter(|shard| self.features.ttls.has_clock(*shard)));
         self.confirmations.incoming.extend(confirmations.into_iter().map(|confirmation| (store, confirmation)));
     }
 
@@ -43,9 +42,8 @@ impl Store {
                 continue;
             };
             if confirmation.step == ConfirmStep::Ask {
-                let answer = group.answer(&confirmation, || {
-                    self.features.lifetimes.time_for_followers(shard, &self.replicas, self.now)
-                });
+                let answer = group
+                    .answer(&confirmation, || self.features.ttls.time_for_followers(shard, &self.replicas, self.now));
                 self.confirmations.outgoing.entry(store).or_default().push(answer);
                 continue;
             }

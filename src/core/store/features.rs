@@ -6,9 +6,9 @@ use super::{
     change::{absorb::Absorptions, last_copies::LastCopies, merge::Merges, split::Splits},
     feature::{Conditions, Context, Feature},
     history::Histories,
-    lifetimes::Lifetimes,
     requests::{cuts::Cuts, exports::Exports, locks::LockTable, polls::Polls},
     snapshot::{receive::Receivings, send::Sending},
+    ttl::Ttls,
 };
 use crate::types::ShardId;
 
@@ -48,7 +48,7 @@ features! {
     splits: Splits,
     merges: Merges,
     absorptions: Absorptions,
-    lifetimes: Lifetimes,
+    ttls: Ttls,
     activity: Meter,
     histories: Histories,
     polls: Polls,

@@ -65,7 +65,7 @@ impl Store {
         self.features.activity.report(self.shard_heartbeat_interval(), self.cluster_version, &mut context!(self));
         let sources = Sources::new(&self.replicas, &self.features.histories, self.tokens.last());
         self.features.polls.tick(now, &sources, &mut self.out);
-        self.tick_lifetimes();
+        self.tick_ttls();
         self.features.locks.tick(&mut context!(self));
         if let Some(cut) = self.features.cuts.late_pause(now) {
             self.end_pause(cut);

@@ -31,7 +31,6 @@ mod invariants;
 mod io;
 mod keyspace;
 mod lifecycle;
-mod lifetimes;
 mod log_budget;
 mod peer_stores;
 mod pinned_view;
@@ -42,6 +41,7 @@ mod snapshot;
 mod status;
 mod ticket;
 mod tokens;
+mod ttl;
 mod turn;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -100,8 +100,8 @@ impl Store {
             Input::Gone(store) => self.gone(store),
             Input::Space { capacity, available } => self.set_disk_space(capacity, available),
             Input::HandOver => {
-                self.features.lifetimes.demand_times();
-                self.tick_lifetimes();
+                self.features.ttls.demand_times();
+                self.tick_ttls();
                 self.with_each_active_group(|group| {
                     group.hand_over();
                     true
@@ -145,7 +145,7 @@ impl Store {
             return;
         }
         self.features.absorptions.hear(&message);
-        self.features.lifetimes.pass_time(shard, &mut inner, &mut context!(self));
+        self.features.ttls.pass_time(shard, &mut inner, &mut context!(self));
         let now = self.now;
         let mut fork = None;
         let has_work = self.with_group(shard, |group| {
@@ -157,7 +157,7 @@ impl Store {
         });
         self.fork = self.fork.or(fork);
         // A turn also looks for keys that have expired.
-        if has_work == Some(true) || self.features.lifetimes.has_clock(shard) {
+        if has_work == Some(true) || self.features.ttls.has_clock(shard) {
             self.dirty.insert(shard);
         }
     }
@@ -224,7 +224,7 @@ impl Store {
         for order in self.features.last_copies.work(&view, &mut self.readers, &context!(self))? {
             self.follow_order(order);
         }
-        self.work_on_lifetimes(&view)?;
+        self.work_on_ttls(&view)?;
         // Expired keys have fenced the reads by now, so no read index is handed out ahead of an overdue removal.
         self.confirm();
 
@@ -362,7 +362,7 @@ impl Store {
         }
         self.out.send_after_commit.extend(ready.send_after_commit.into_iter().map(send));
         if let Some(entry) = ready.timed {
-            self.features.lifetimes.set_clock(shard, entry, &self.replicas, self.now);
+            self.features.ttls.set_clock(shard, entry, &self.replicas, self.now);
         }
         let damage = self.answer_reads(shard, ready.reads, batch.view(), false)?;
         for token in ready.refused_reads {
@@ -379,7 +379,7 @@ impl Store {
             }
         }
         self.out.facts.extend(ready.facts);
-        self.features.lifetimes.begin_walk(shard, &context!(self));
+        self.features.ttls.begin_walk(shard, &context!(self));
         self.features.locks.check_lines(shard, &mut context!(self));
         ready.events.into_iter().try_for_each(|event| self.event(shard, event, batch))?;
         // These may quarantine the replica. The output of its turn is in the batch and stays valid.

@@ -1,6 +1,6 @@
 //! Adapts the transactions of tools to rows that their release may not know.
 
-use matrixkv_base::wire::{Edit, Lifetime, Program, Step};
+use matrixkv_base::wire::{Edit, Program, Step, Ttl};
 
 use super::rows::Rows;
 
@@ -19,6 +19,6 @@ pub fn fence_appliers(mut program: Program) -> Program {
             *edit = Edit::Remove;
         }
     }
-    program.then.extend(lanes.into_iter().map(|lane| Step::Write(lane, Edit::Remove, Lifetime::Forever)));
+    program.then.extend(lanes.into_iter().map(|lane| Step::Write(lane, Edit::Remove, Ttl::Forever)));
     program
 }

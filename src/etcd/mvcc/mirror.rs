@@ -12,7 +12,7 @@ use bytes::Bytes;
 use matrixkv_base::{
     probe::probe,
     types::{Instant, KeyRange},
-    wire::{Edit, Lifetime, Program, Step, Test},
+    wire::{Edit, Program, Step, Test, Ttl},
 };
 use prost::Message;
 use tokio::sync::{Mutex as AsyncMutex, Notify};
@@ -380,7 +380,7 @@ impl Mirror {
     /// A transaction that makes `writes` if `sequencer` is the applier.
     pub fn fenced(&self, sequencer: u64, writes: impl IntoIterator<Item = (Bytes, Edit)>) -> Program {
         let conditions = vec![(self.rows.applier(), Test::Value(number_value(sequencer)))];
-        let then = writes.into_iter().map(|(key, edit)| Step::Write(key, edit, Lifetime::Forever)).collect();
+        let then = writes.into_iter().map(|(key, edit)| Step::Write(key, edit, Ttl::Forever)).collect();
         Program { conditions, then, otherwise: Vec::new() }
     }
 

@@ -13,7 +13,7 @@ use matrixkv_base::{
     planted,
     probe::probe,
     types::{Attempts, Instant},
-    wire::{Edit, Lifetime, Program, Step, StepResult, Test, When},
+    wire::{Edit, Program, Step, StepResult, Test, Ttl, When},
 };
 use prost::Message;
 
@@ -153,7 +153,7 @@ impl<'a> Committer<'a> {
         }
         let program = Program {
             conditions,
-            then: writes.into_iter().map(|(key, edit)| Step::Write(key, edit, Lifetime::Forever)).collect(),
+            then: writes.into_iter().map(|(key, edit)| Step::Write(key, edit, Ttl::Forever)).collect(),
             otherwise: vec![Step::Get(rows.head())],
         };
         probe!(Etcd, row.is_some(), "an etcd sequencer sends a commit with revisions");

@@ -10,7 +10,7 @@ use matrixkv_base::{
     planted,
     probe::probe,
     types::ClusterVersion,
-    wire::{Edit, Lifetime, Program, Step, Test},
+    wire::{Edit, Program, Step, Test, Ttl},
 };
 use prost::Message;
 
@@ -116,7 +116,7 @@ async fn clear_checkpoint(writer: &Writer, row: LeaseRow) -> Result<(), Error> {
     let key = writer.mirror.rows.lease(row.id);
     let program = Program {
         conditions: vec![(key.clone(), Test::Value(row.encode_to_vec().into()))],
-        then: vec![Step::Write(key, Edit::Put(lease_value(row.id, row.ttl)), Lifetime::Forever)],
+        then: vec![Step::Write(key, Edit::Put(lease_value(row.id, row.ttl)), Ttl::Forever)],
         otherwise: Vec::new(),
     };
     writer.mirror.storage().transact(program, Space::Reserve).await?;

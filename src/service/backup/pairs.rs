@@ -11,7 +11,7 @@ pub const KEY_BYTES_MAX: usize = 4096;
 /// The rows behind this line have no escapes, so that the outputs of several scans can be joined.
 pub const END_OF_ESCAPES: &str = "# end of escaped rows";
 
-/// A comment that begins with this has the lifetime of the key in the next line.
+/// A comment that begins with this has the TTL of the key in the next line.
 pub(super) const TTL: &str = "# ttl ";
 
 /// A comment of an increment that begins with this has a key that is gone.
@@ -26,7 +26,7 @@ pub(super) const AGED: &str = "# aged ";
 pub struct Entry {
     /// The value.
     pub value: Vec<u8>,
-    /// The milliseconds of its lifetime, if it has one.
+    /// The milliseconds of the key's TTL, if it has one.
     pub millis: Option<u64>,
 }
 
@@ -47,7 +47,7 @@ pub struct PairReader {
     pub pairs: Pairs,
     /// Whether the lines have escapes and comments.
     pub is_escaped: bool,
-    /// The lifetime of the next key.
+    /// The TTL of the next key.
     millis: Option<u64>,
 }
 

@@ -1,6 +1,6 @@
 //! The files of a backup. Each has the rows of one shard, as [`crate::http::rows`] writes them. Its first line names
 //! the range of its keys; its last line has the number of rows and a checksum. Comments name the cluster, the cut
-//! and the lifetimes. The last file has the users and settings too, so no copy of the keys can lose them unnoticed.
+//! and the TTLs. The last file has the users and settings too, so no copy of the keys can lose them unnoticed.
 //!
 //! A file gets its name when it is complete, and begins where the one before it ends. So the files of a folder are
 //! always the beginning of a backup, and all of it if the last one ends at the end of all keys.
@@ -36,7 +36,7 @@ pub(super) const CLUSTER: &str = "# cluster ";
 const CUT: &str = "# cut ";
 /// [`Metadata`] follows, as JSON.
 const METADATA: &str = "# metadata ";
-/// The cluster exported no lifetimes.
+/// The cluster exported no TTLs.
 const UNTIMED: &str = "# without lifetimes";
 /// The cluster has users, but did not export them.
 const PROTECTED: &str = "# protected";
@@ -105,7 +105,7 @@ pub struct Backup {
     pub(super) metadata: Option<Metadata>,
     /// Whether the cluster has users that the backup lacks.
     pub(super) lacks_users: bool,
-    lacks_lifetimes: bool,
+    lacks_ttls: bool,
 }
 
 /// Creates the folder if it is missing, and locks it. Two backups at once would write into one file.
@@ -161,7 +161,7 @@ impl Backup {
             cut: None,
             metadata: None,
             lacks_users: false,
-            lacks_lifetimes: false,
+            lacks_ttls: false,
         }
     }
 
@@ -281,7 +281,7 @@ impl Backup {
                 self.lacks_etcd_rows || self.etcd_rows > 0 && !self.is_of_one_moment(),
                 "the backup leaves out the keyspaces of etcd's API, since only a backup of one moment keeps them whole",
             ),
-            (self.lacks_lifetimes, "the backup lacks lifetimes, since an older build took part: those keys will stay"),
+            (self.lacks_ttls, "the backup lacks lifetimes, since an older build took part: those keys will stay"),
             (
                 self.metadata.is_none(),
                 "the backup has no settings and no users, since an older build took part: a cluster without users of its own is \
@@ -342,7 +342,7 @@ impl Backup {
         let is_sound = sum == format!("{:08x}", file.sum.finalize()) && rows == file.rows.to_string();
         self.metadata = after(METADATA).map(serde_json::from_str).transpose().ok()?;
         self.lacks_users = after(PROTECTED).is_some();
-        self.lacks_lifetimes |= cluster.is_none() || after(UNTIMED).is_some();
+        self.lacks_ttls |= cluster.is_none() || after(UNTIMED).is_some();
         self.lacks_etcd_rows = after(WITHOUT_ETCD).is_some();
         self.etcd_rows += after(ETCD_ROWS).map_or(Ok(0), str::parse).ok()?;
         self.add_cut(after(CUT));
@@ -384,7 +384,7 @@ pub(super) struct Writer {
     etcd_rows: usize,
     /// Whether this file has passed the row that reserves the range of the etcd layer.
     is_in_etcd_rows: bool,
-    lacks_lifetimes: bool,
+    lacks_ttls: bool,
     cluster: u64,
     cut: Option<String>,
     /// The escaped first key of its range.
@@ -413,7 +413,7 @@ impl Writer {
             keys: 0,
             etcd_rows: 0,
             is_in_etcd_rows: false,
-            lacks_lifetimes: false,
+            lacks_ttls: false,
             cluster,
             cut: cut.map(String::from),
             start: backup.end.clone(),
@@ -438,8 +438,8 @@ impl Writer {
     }
 
     /// Adds the lines for a page with so many `keys`.
-    pub fn add(&mut self, lines: &str, keys: usize, has_lifetimes: bool) -> io::Result<()> {
-        self.lacks_lifetimes |= !has_lifetimes;
+    pub fn add(&mut self, lines: &str, keys: usize, has_ttls: bool) -> io::Result<()> {
+        self.lacks_ttls |= !has_ttls;
         self.rows += lines.lines().filter(|line| !line.starts_with('#')).count();
         self.keys += keys;
         self.write(lines)
@@ -466,7 +466,7 @@ impl Writer {
         let json = backup.metadata.as_ref().map(serde_json::to_string).transpose()?;
         let comments = [
             backup.since.is_some().then(|| format!("{KEYS}{}\n", self.keys)),
-            self.lacks_lifetimes.then(|| format!("{UNTIMED}\n")),
+            self.lacks_ttls.then(|| format!("{UNTIMED}\n")),
             backup.lacks_users.then(|| format!("{PROTECTED}\n")),
             (self.etcd_rows > 0).then(|| format!("{ETCD_ROWS}{}\n", self.etcd_rows)),
             backup.lacks_etcd_rows.then(|| format!("{WITHOUT_ETCD}\n")),
@@ -489,7 +489,7 @@ impl Writer {
         backup.rows += self.keys;
         backup.etcd_rows += self.etcd_rows;
         backup.bytes += self.length;
-        backup.lacks_lifetimes |= self.lacks_lifetimes;
+        backup.lacks_ttls |= self.lacks_ttls;
         backup.cluster = Some(self.cluster);
         backup.starts.push(std::mem::replace(&mut backup.end, self.end));
         Ok(())

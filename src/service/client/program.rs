@@ -124,19 +124,14 @@ impl<E: Env> Client<E> {
         }
     }
 
-    /// Writes `value`, and removes the lifetime that the key may have had.
+    /// Writes `value`, and removes the TTL that the key may have had.
     pub async fn set(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<(), Failure> {
         self.write("PUT", key.as_ref(), "", When::Always, value.as_ref()).await.map(drop)
     }
 
     /// Writes `value` for a limited time.
-    pub async fn set_for(
-        &self,
-        key: impl AsRef<[u8]>,
-        value: impl AsRef<[u8]>,
-        lifetime: Duration,
-    ) -> Result<(), Failure> {
-        let query = format!("?ttl={}ms", lifetime.as_millis());
+    pub async fn set_for(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: Duration) -> Result<(), Failure> {
+        let query = format!("?ttl={}ms", ttl.as_millis());
         self.write("PUT", key.as_ref(), &query, When::Always, value.as_ref()).await.map(drop)
     }
 

@@ -56,14 +56,14 @@ impl<E: Env> Transaction<'_, E> {
         Ok(notes.known(key).flatten())
     }
 
-    /// Writes `value` at the commit, and removes the lifetime that the key may have had.
+    /// Writes `value` at the commit, and removes the TTL that the key may have had.
     pub fn set(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
         self.write(key.as_ref(), Some(value.as_ref()), Step::set(&key, &value));
     }
 
     /// Writes `value` at the commit, for a limited time.
-    pub fn set_for(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, lifetime: Duration) {
-        self.write(key.as_ref(), Some(value.as_ref()), Step::set(&key, &value).with_lifetime(lifetime));
+    pub fn set_for(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: Duration) {
+        self.write(key.as_ref(), Some(value.as_ref()), Step::set(&key, &value).with_lifetime(ttl));
     }
 
     /// Removes `key` at the commit.

@@ -59,7 +59,7 @@ pub struct StepResult {
     pub version: Option<u64>,
     /// The value that a get has found.
     pub value: Option<Bytes>,
-    /// The rest of the lifetime that a get has found.
+    /// The rest of the TTL that a get has found.
     pub lifetime: Option<Duration>,
     /// The sum after [`Step::add`], or the length of the value after [`Step::append`].
     pub number: Option<i64>,
@@ -121,7 +121,7 @@ impl Step {
         Step::new(StepKind::Get, key.as_ref())
     }
 
-    /// Writes `value`, and removes the lifetime that the key may have had.
+    /// Writes `value`, and removes the TTL that the key may have had.
     pub fn set(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Step {
         Step::new(StepKind::Set, key.as_ref()).with_value(value.as_ref())
     }
@@ -141,20 +141,20 @@ impl Step {
         Step::new(StepKind::Append, key.as_ref()).with_value(tail.as_ref())
     }
 
-    /// Gives `key` a lifetime, or none, if it is there.
-    pub fn expire(key: impl AsRef<[u8]>, lifetime: Option<Duration>) -> Step {
-        Step::new(StepKind::Expire, key.as_ref()).with_ttl(lifetime)
+    /// Gives `key` a TTL, or none, if it is there.
+    pub fn expire(key: impl AsRef<[u8]>, ttl: Option<Duration>) -> Step {
+        Step::new(StepKind::Expire, key.as_ref()).with_ttl(ttl)
     }
 
-    /// Gives `to` the value and the lifetime of `from`, if that is there.
+    /// Gives `to` the value and the TTL of `from`, if that is there.
     pub fn copy(from: impl AsRef<[u8]>, to: impl AsRef<[u8]>) -> Step {
         let (from, from_base64) = forms(from.as_ref());
         Step(txn::Step { from, from_base64, ..Step::new(StepKind::Copy, to.as_ref()).0 })
     }
 
-    /// Lets a set, an add or an append give its key this lifetime. Other steps are refused with it.
-    pub fn with_lifetime(self, lifetime: Duration) -> Step {
-        self.with_ttl(Some(lifetime))
+    /// Lets a set, an add or an append give its key this TTL. Other steps are refused with it.
+    pub fn with_lifetime(self, ttl: Duration) -> Step {
+        self.with_ttl(Some(ttl))
     }
 
     fn new(op: StepKind, key: &[u8]) -> Step {
@@ -167,9 +167,9 @@ impl Step {
         Step(txn::Step { value, value_base64, ..self.0 })
     }
 
-    fn with_ttl(self, lifetime: Option<Duration>) -> Step {
-        // A node cannot parse the longest lifetimes as milliseconds alone.
-        let ttl = lifetime.map_or("none".into(), |time| format!("{}s{}ms", time.as_secs(), time.subsec_millis()));
+    fn with_ttl(self, ttl: Option<Duration>) -> Step {
+        // A node cannot parse the longest TTLs as milliseconds alone.
+        let ttl = ttl.map_or("none".into(), |time| format!("{}s{}ms", time.as_secs(), time.subsec_millis()));
         Step(txn::Step { ttl: Some(ttl), ..self.0 })
     }
 }

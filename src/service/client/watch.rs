@@ -52,7 +52,7 @@ pub enum Start {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Event {
-    /// A key has got a value or another lifetime, or the list has found it.
+    /// A key has got a value or another TTL, or the list has found it.
     Put {
         /// The key.
         key: Bytes,
@@ -60,14 +60,14 @@ pub enum Event {
         value: Bytes,
         /// The version of the value.
         version: u64,
-        /// The time that the key had left then, if it has a lifetime.
+        /// The time that the key had left then, if it has a TTL.
         lifetime: Option<Duration>,
         /// Whether it is a row of a list.
         is_listed: bool,
     },
     /// A client has deleted this key.
     Delete(Bytes),
-    /// The lifetime of this key is over.
+    /// The TTL of this key is over.
     Expire(Bytes),
     /// All these keys are deleted.
     DeleteRange(Keys),

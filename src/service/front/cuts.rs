@@ -142,7 +142,7 @@ impl<E: Env> Front<E> {
         self.measured_on("scan", Subject::default(), |(page, _)| page.bytes(), scan).await
     }
 
-    /// A page of the shard that had `from` in the cut, with lifetimes. Its `next` names no view.
+    /// A page of the shard that had `from` in the cut, with TTLs. Its `next` names no view.
     pub(super) async fn export_in(&self, cut: CutId, from: Bytes, bytes_max: u32) -> Result<Exported, Error> {
         let range = KeyRange { start: from.to_vec(), end: Vec::new() };
         let CutPage { rows: found, next, end } = self
@@ -153,13 +153,13 @@ impl<E: Env> Front<E> {
                 self.cuts.page(cut, range, Order::Ascending, u32::MAX, bytes_max),
             )
             .await?;
-        let (mut rows, mut lifetimes) = (Vec::new(), Vec::new());
+        let (mut rows, mut ttls) = (Vec::new(), Vec::new());
         for CutRow { key, content, .. } in found {
             let Some((value, millis_left)) = content else { continue };
-            lifetimes.extend(millis_left.map(|millis| (rows.len(), millis)));
+            ttls.extend(millis_left.map(|millis| (rows.len(), millis)));
             rows.push((key, value));
         }
         let next = next.filter(|next| *next != end).map(|next| (next, NO_VIEW));
-        self.exported(Exported { rows, end, next, lifetimes: Some(lifetimes) }).await
+        self.exported(Exported { rows, end, next, ttls: Some(ttls) }).await
     }
 }

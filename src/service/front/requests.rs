@@ -358,8 +358,8 @@ impl<E: Env> Front<E> {
 
     /// A page of the shard that has `from`, see [`Op::Export`].
     pub(super) async fn export(&self, from: Bytes, view: Option<HeldView>, bytes_max: u32) -> Result<Exported, Error> {
-        let wants_lifetimes = self.router.knows(ClusterVersion::REPORTS);
-        let answer = self.send(Op::Export { from, view, bytes_max, wants_lifetimes }).await?;
+        let wants_ttls = self.router.knows(ClusterVersion::REPORTS);
+        let answer = self.send(Op::Export { from, view, bytes_max, wants_ttls }).await?;
         self.exported(router::exported(answer)?).await
     }
 

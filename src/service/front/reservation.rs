@@ -16,7 +16,7 @@ use crate::{
     etcd_layer::rows::{RESERVATION, RESERVED},
     planted,
     types::{ClusterVersion, KeyRange},
-    wire::{Change, Lifetime},
+    wire::{Change, Ttl},
 };
 
 impl<E: Env> Front<E> {
@@ -52,7 +52,7 @@ impl<E: Env> Front<E> {
         let locked = self.lock_for_layer(key.clone()).await?;
         // A scan of the locked row would wait for this very lock.
         if locked.seen()[&key].found.is_none() && self.has_no_keys_from(KeyRange::of_key(RESERVED).end).await? {
-            locked.commit(BTreeMap::from([(key, Change::Put(value, Lifetime::Forever))])).await?;
+            locked.commit(BTreeMap::from([(key, Change::Put(value, Ttl::Forever))])).await?;
         }
         Ok(())
     }

@@ -104,8 +104,8 @@ impl<E: Env> Front<E> {
             return Ok(page);
         }
         page.rows.truncate(kept);
-        if let Some(lifetimes) = &mut page.lifetimes {
-            lifetimes.retain(|(place, _)| *place < kept);
+        if let Some(ttls) = &mut page.ttls {
+            ttls.retain(|(place, _)| *place < kept);
         }
         if goes_on_inside {
             page.next = None;

@@ -115,11 +115,11 @@ impl<E: Env> Front<E> {
         &self,
         version: Option<u64>,
         revision: u64,
-        Write { key, edit, lifetime, .. }: Write,
+        Write { key, edit, ttl, .. }: Write,
     ) -> Result<bool, Error> {
         self.check_keys([(&key, true)].into_iter())?;
         let when = version.map_or(When::Absent, When::Version);
-        let then = vec![Step::Write(key.clone(), edit, lifetime)];
+        let then = vec![Step::Write(key.clone(), edit, ttl)];
         let program = Program { conditions: vec![(key.clone(), Test::When(when))], then, otherwise: Vec::new() };
         let kind = if program.only_removes() { "delete" } else { "set" };
         let subject = Subject(key.clone(), program.bytes());

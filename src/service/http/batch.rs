@@ -58,7 +58,7 @@ type Chunk = (Bytes, bool);
 
 pub(super) async fn batch<E: Env>(front: Front<E>, head: &Parts, body: Body) -> Result<Response, ApiError> {
     let body = read_body(&front, body).await?;
-    let detail = if front.knows(ClusterVersion::LIFETIMES) { ReadDetail::Lifetime } else { ReadDetail::Version };
+    let detail = if front.knows(ClusterVersion::TTLS) { ReadDetail::Ttl } else { ReadDetail::Version };
     let (limits, caller, unix_time) = (&front.limits, front.caller(), front.env.unix_time());
     let parts = Reader { body: &body.bytes, limits, caller, unix_time, detail }.parts()?;
     let mut line_memory = Share::default();

@@ -112,7 +112,7 @@ fn write_page<E: Env>(front: &Front<E>, mut page: Exported, is_of_cut: bool) -> 
         json.add(Form::Row, &value)?;
         json.raw(r"\n");
     }
-    let mut rest = Page { ttls: page.lifetimes.take(), cluster_id: Some(front.cluster().0), ..page.into() };
+    let mut rest = Page { ttls: page.ttls.take(), cluster_id: Some(front.cluster().0), ..page.into() };
     if let Some(next) = rest.next.as_mut().filter(|_| is_of_cut) {
         next.view.clear();
     }

@@ -23,28 +23,28 @@ use crate::{
     env::Env,
     front::Front,
     types::ClusterVersion,
-    wire::{self, Edit, Lifetime, Op, Read, ReadDetail},
+    wire::{self, Edit, Op, Read, ReadDetail, Ttl},
 };
 
 pub(super) async fn set<E: Env>(front: &Front<E>, head: &Parts, body: Body) -> Result<Response, ApiError> {
-    let lifetime = parse::lifetime(&head.uri, true, "/set takes ttl=DURATION; key and value are in its body")?;
-    write(front, head, lifetime, body, parse::set).await
+    let ttl = parse::query_ttl(&head.uri, true, "/set takes ttl=DURATION; key and value are in its body")?;
+    write(front, head, ttl, body, parse::set).await
 }
 
 pub(super) async fn delete<E: Env>(front: &Front<E>, head: &Parts, body: Body) -> Result<Response, ApiError> {
-    let lifetime = parse::lifetime(&head.uri, false, "/delete takes no parameters; the key is in its body")?;
-    write(front, head, lifetime, body, parse::delete).await
+    let ttl = parse::query_ttl(&head.uri, false, "/delete takes no parameters; the key is in its body")?;
+    write(front, head, ttl, body, parse::delete).await
 }
 
 async fn write<E: Env>(
     front: &Front<E>,
     head: &Parts,
-    lifetime: Lifetime,
+    ttl: Ttl,
     body: Body,
     parse: impl Fn(&[u8], &Limits) -> Result<(String, Edit), ApiError>,
 ) -> Result<Response, ApiError> {
     demand_writer(front.caller())?;
-    let write = Write::new(&head.headers, lifetime)?;
+    let write = Write::new(&head.headers, ttl)?;
     let mut body = read_body(front, body).await?;
     // The memory of the body counts for the value from here on.
     let (name, edit) = parse(&std::mem::take(&mut body.bytes), &front.limits)?;

@@ -1,4 +1,4 @@
-//! `/kv/KEY`: keys and values of any bytes, with the version of a value as its `ETag`, conditions on it, and lifetimes.
+//! `/kv/KEY`: keys and values of any bytes, with the version of a value as its `ETag`, conditions on it, and TTLs.
 
 use axum::{
     body::{Body, HttpBody},
@@ -23,7 +23,7 @@ use crate::{
     front::Front,
     probe::probe_each,
     types::ClusterVersion,
-    wire::{Edit, Found, Lifetime, Read, ReadDetail},
+    wire::{Edit, Found, Read, ReadDetail, Ttl},
 };
 
 pub(super) use crate::client::KEY_PATH as PATH;
@@ -36,7 +36,7 @@ const EMPTY_BODIES: [&[u8]; 4] = [b"", b"{}", b"null", b"\"\""];
 static METHODS: [Method; 5] = [Method::GET, Method::HEAD, Method::PUT, Method::POST, Method::DELETE];
 
 pub(super) async fn kv<E: Env>(front: Front<E>, Parts { method, uri, headers, .. }: Parts, body: Body) -> Response {
-    let (key, lifetime) = match key_of(&uri).and_then(|key| Ok((key, lifetime_of(&uri, &method)?))) {
+    let (key, ttl) = match key_of(&uri).and_then(|key| Ok((key, ttl_of(&uri, &method)?))) {
         Ok(asked) => asked,
         Err(error) => return plain_error(&error),
     };
@@ -44,7 +44,7 @@ pub(super) async fn kv<E: Env>(front: Front<E>, Parts { method, uri, headers, ..
     let hinted_key = wants_hint(&headers).then(|| key.clone());
     let answer = match METHODS.iter().find(|known| **known == method) {
         Some(&Method::GET | &Method::HEAD) => get(&front, &method, &headers, &name, key).await,
-        Some(&Method::PUT | &Method::POST) => write(&front, &headers, &name, key, Some(lifetime), body).await,
+        Some(&Method::PUT | &Method::POST) => write(&front, &headers, &name, key, Some(ttl), body).await,
         Some(&Method::DELETE) => write(&front, &headers, &name, key, None, body).await,
         _ => {
             let methods = list(&METHODS, ", ");
@@ -74,16 +74,16 @@ fn key_of(uri: &Uri) -> Result<Bytes, ApiError> {
 }
 
 /// The parameter `ttl`, which a write may have.
-fn lifetime_of(uri: &Uri, method: &Method) -> Result<Lifetime, ApiError> {
+fn ttl_of(uri: &Uri, method: &Method) -> Result<Ttl, ApiError> {
     // A wrong method gets 405, whatever its parameters are.
     if !METHODS.contains(method) {
-        return Ok(Lifetime::Forever);
+        return Ok(Ttl::Forever);
     }
     if uri.query() == Some("") {
         return Err(ApiError::bad("", "a ? in a key is %3F"));
     }
     let takes_ttl = matches!(*method, Method::PUT | Method::POST);
-    parse::lifetime(uri, takes_ttl, "/kv/KEY takes ttl=DURATION for a PUT or POST alone; a ? in a key is %3F")
+    parse::query_ttl(uri, takes_ttl, "/kv/KEY takes ttl=DURATION for a PUT or POST alone; a ? in a key is %3F")
 }
 
 /// `POST /import?key-bytes=&ttl=`: a `PUT` of a key that is too long for a URL. The body is the key, then the value.
@@ -95,11 +95,11 @@ pub(super) async fn import<E: Env>(
 ) -> Response {
     let written = async {
         demand_writer(front.caller())?;
-        let (mut key_bytes, mut lifetime) = (None, Lifetime::Forever);
+        let (mut key_bytes, mut ttl) = (None, Ttl::Forever);
         for (name, value) in parse::parameters(&uri)? {
             match name.as_str() {
                 "key-bytes" => key_bytes = value.parse().ok(),
-                "ttl" => lifetime = parse::ttl(&value)?,
+                "ttl" => ttl = parse::ttl(&value)?,
                 _ => {
                     return Err(ApiError::bad(
                         "",
@@ -108,7 +108,7 @@ pub(super) async fn import<E: Env>(
                 }
             }
         }
-        let write = Write::new(&headers, lifetime)?;
+        let write = Write::new(&headers, ttl)?;
         let wrong = || ApiError::bad("", "key-bytes: the length of the key at the start of the body is valid");
         let key_bytes = key_bytes.ok_or_else(wrong)?;
         let body = read_body(&front, body).await?;
@@ -127,7 +127,7 @@ async fn get<E: Env>(
 ) -> Result<Response, ApiError> {
     let conditions = Conditions::of_read(headers)?;
     check_key_bytes(name, key.len(), &front.limits)?;
-    let detail = if front.knows(ClusterVersion::LIFETIMES) { ReadDetail::Lifetime } else { ReadDetail::Version };
+    let detail = if front.knows(ClusterVersion::TTLS) { ReadDetail::Ttl } else { ReadDetail::Version };
     let _in_flight = front.admit("get").map_err(|full| ApiError::of(name, full))?;
     let found = match front.read(Read { key, detail }).await {
         Ok(found) => found,
@@ -169,23 +169,23 @@ fn asked_part(name: &str, headers: &HeaderMap, tag: &str, value: Bytes) -> Respo
     ([(header::CONTENT_RANGE, format!("bytes {range}/{length}"))], answer).into_response()
 }
 
-/// A `PUT` with its lifetime, or a `DELETE`. All that the head decides is refused before the body is read.
+/// A `PUT` with its TTL, or a `DELETE`. All that the head decides is refused before the body is read.
 async fn write<E: Env>(
     front: &Front<E>,
     headers: &HeaderMap,
     name: &str,
     key: Bytes,
-    lifetime: Option<Lifetime>,
+    ttl: Option<Ttl>,
     body: Body,
 ) -> Result<Response, ApiError> {
-    let write = Write::new(headers, lifetime.unwrap_or(Lifetime::Forever))?;
+    let write = Write::new(headers, ttl.unwrap_or(Ttl::Forever))?;
     check_key_bytes(name, key.len(), &front.limits)?;
     let is_allowed = front.caller().demand_key(&key, false);
     is_allowed.map_err(|failure| ApiError { key: name.to_owned(), ..failure.into() })?;
     check_value_bytes(name, body.size_hint().lower() as usize, &front.limits)?;
     let body = read_body(front, body).await?;
     check_value_bytes(name, body.len(), &front.limits)?;
-    let edit = match lifetime {
+    let edit = match ttl {
         Some(_) => Edit::Put(body.bytes.clone()),
         None if EMPTY_BODIES.contains(&body.trim_ascii()) => Edit::Remove,
         None => return Err(ApiError::bad(name, "a DELETE takes no body; its condition is the header If-Match")),
@@ -207,17 +207,17 @@ mod tests {
     }
 
     #[test]
-    fn a_write_may_have_a_lifetime() {
-        let lifetime = |path: &str, method| lifetime_of(&path.parse().unwrap(), &method).map_err(|error| error.error);
-        assert_eq!(lifetime("/kv/a", Method::GET), Ok(Lifetime::Forever));
-        assert_eq!(lifetime("/kv/a?ttl=1m30s", Method::PUT), Ok(Lifetime::Millis(90_000)));
-        assert!(lifetime("/kv/a?b=1", Method::PUT).unwrap_err().contains("%3F"));
-        assert!(lifetime("/kv/a?ttl=1s", Method::GET).unwrap_err().contains("for a PUT or POST alone"));
-        assert_eq!(lifetime("/kv/a?ttl=1s&ttl=1s", Method::PUT), Ok(Lifetime::Millis(1000)));
-        assert!(lifetime("/kv/a?ttl=1s&ttl=2s", Method::PUT).unwrap_err().contains("twice"));
-        assert!(lifetime("/kv/what?", Method::PUT).unwrap_err().contains("%3F"));
+    fn a_write_may_have_a_ttl() {
+        let ttl = |path: &str, method| ttl_of(&path.parse().unwrap(), &method).map_err(|error| error.error);
+        assert_eq!(ttl("/kv/a", Method::GET), Ok(Ttl::Forever));
+        assert_eq!(ttl("/kv/a?ttl=1m30s", Method::PUT), Ok(Ttl::Millis(90_000)));
+        assert!(ttl("/kv/a?b=1", Method::PUT).unwrap_err().contains("%3F"));
+        assert!(ttl("/kv/a?ttl=1s", Method::GET).unwrap_err().contains("for a PUT or POST alone"));
+        assert_eq!(ttl("/kv/a?ttl=1s&ttl=1s", Method::PUT), Ok(Ttl::Millis(1000)));
+        assert!(ttl("/kv/a?ttl=1s&ttl=2s", Method::PUT).unwrap_err().contains("twice"));
+        assert!(ttl("/kv/what?", Method::PUT).unwrap_err().contains("%3F"));
         for wrong in ["", "30", "-1s", "0s", "1us", "9999999999999999d", "2000y"] {
-            assert!(lifetime(&format!("/kv/a?ttl={wrong}"), Method::PUT).unwrap_err().contains("valid"), "{wrong}");
+            assert!(ttl(&format!("/kv/a?ttl={wrong}"), Method::PUT).unwrap_err().contains("valid"), "{wrong}");
         }
     }
 }

@@ -9,10 +9,10 @@ use super::{error::ApiError, request::json};
 use crate::{
     config::{Limits, parse_duration},
     types::ShardId,
-    wire::{CutId, Edit, Lifetime},
+    wire::{CutId, Edit, Ttl},
 };
 
-/// The header of an answer with the rest of a lifetime.
+/// The header of an answer with the rest of a TTL.
 pub(super) const TTL: HeaderName = HeaderName::from_static("ttl");
 
 /// With this header a write may be sent again.
@@ -36,22 +36,22 @@ pub(super) fn delete(body: &[u8], limits: &Limits) -> Result<(String, Edit), Api
 }
 
 /// The parameter `ttl`, if the request `takes_ttl`. Any other parameter is refused with `hint`.
-pub(super) fn lifetime(uri: &Uri, takes_ttl: bool, hint: &str) -> Result<Lifetime, ApiError> {
-    let mut lifetime = Lifetime::Forever;
+pub(super) fn query_ttl(uri: &Uri, takes_ttl: bool, hint: &str) -> Result<Ttl, ApiError> {
+    let mut parsed = Ttl::Forever;
     for (name, value) in parameters(uri)? {
         if name != "ttl" || !takes_ttl {
             return Err(ApiError::bad("", format!("?{name}: {hint}")));
         }
-        lifetime = ttl(&value)?;
+        parsed = ttl(&value)?;
     }
-    Ok(lifetime)
+    Ok(parsed)
 }
 
-pub(super) fn ttl(value: &str) -> Result<Lifetime, ApiError> {
+pub(super) fn ttl(value: &str) -> Result<Ttl, ApiError> {
     let millis = parse_duration(value).and_then(|ttl| u64::try_from(ttl.as_millis()).ok());
-    let millis = millis.filter(|millis| (1..=Lifetime::MILLIS_MAX).contains(millis));
+    let millis = millis.filter(|millis| (1..=Ttl::MILLIS_MAX).contains(millis));
     let why = || format!("ttl={value}: a duration from 1ms to 1000 years is valid, such as 30s or 1h30m");
-    Ok(Lifetime::Millis(millis.ok_or_else(|| ApiError::bad("", why()))?))
+    Ok(Ttl::Millis(millis.ok_or_else(|| ApiError::bad("", why()))?))
 }
 
 /// The `Idempotency-Key` of a request.

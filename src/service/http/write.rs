@@ -1,4 +1,4 @@
-//! A write of one key with its conditions, its lifetime and its id, whichever route carries it.
+//! A write of one key with its conditions, its TTL and its id, whichever route carries it.
 
 use axum::{
     http::{HeaderMap, HeaderValue, StatusCode, header},
@@ -18,7 +18,7 @@ use crate::{
     front::Front,
     planted,
     probe::probe,
-    wire::{self, Edit, Judged, Lifetime, When, WriteDetail},
+    wire::{self, Edit, Judged, Ttl, When, WriteDetail},
 };
 
 /// Tries of a write with a list of tags. Two are enough unless the list names versions that the key has yet to reach.
@@ -27,14 +27,14 @@ const TRIES_MAX: u8 = 8;
 /// All that the head of a request asks of a write.
 pub(super) struct Write {
     conditions: Conditions,
-    lifetime: Lifetime,
+    ttl: Ttl,
     /// The `Idempotency-Key`.
     name: Option<HeaderValue>,
     session: Option<ClientSession>,
 }
 
 impl Write {
-    pub fn new(headers: &HeaderMap, lifetime: Lifetime) -> Result<Write, ApiError> {
+    pub fn new(headers: &HeaderMap, ttl: Ttl) -> Result<Write, ApiError> {
         let name = idempotency_key(headers)?;
         let conditions = Conditions::of_write(headers)?;
         let session = ClientSession::of(headers)?;
@@ -43,15 +43,12 @@ impl Write {
             let why = "client-session: if-match with one ETag or *, and if-none-match: * are valid in a session";
             return Err(ApiError::bad("", why));
         }
-        Ok(Write { conditions, lifetime, name: name.filter(|_| session.is_none()), session })
+        Ok(Write { conditions, ttl, name: name.filter(|_| session.is_none()), session })
     }
 
     /// Whether the head asks for nothing.
     pub fn is_plain(&self) -> bool {
-        self.conditions.are_none()
-            && self.lifetime == Lifetime::Forever
-            && self.name.is_none()
-            && self.session.is_none()
+        self.conditions.are_none() && self.ttl == Ttl::Forever && self.name.is_none() && self.session.is_none()
     }
 
     /// Changes `key`, which the answer calls `name`.
@@ -104,7 +101,7 @@ impl Write {
     /// The key remembers the result of each try with an id, so a copy of the request makes the same tries.
     fn of_try(&self, key: &Bytes, edit: &Edit, when: When, tries: u8) -> wire::Write {
         let plain = wire::Write::plain(key.clone(), edit.clone());
-        let write = wire::Write { when, lifetime: self.lifetime, detail: WriteDetail::Version, ..plain };
+        let write = wire::Write { when, ttl: self.ttl, detail: WriteDetail::Version, ..plain };
         match &self.name {
             // No header has a zero byte, so the name of a later try is not that of another request.
             Some(name) => write.once(&[name.as_bytes(), &vec![0; tries.into()]].concat()),

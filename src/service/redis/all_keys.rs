@@ -31,7 +31,7 @@ const KEYS_BYTES_MAX: usize = 16 << 20;
 
 /// Pages that `INFO` reads at most.
 const CENSUS_PAGES: usize = 32;
-/// Keys whose lifetimes it reads.
+/// Keys whose TTLs `INFO` reads at most.
 const SAMPLE_MAX: usize = 32;
 
 /// A page of keys from `start` on, and the start of the next one.
@@ -61,8 +61,8 @@ pub(super) async fn count<E: Env>(front: &Front<E>) -> Result<Reply, Error> {
 /// The keys that the caller may read.
 pub(super) struct Census {
     pub keys: usize,
-    /// This and the mean of their lifetimes are estimated from a sample.
-    pub with_lifetime: usize,
+    /// The number of keys with a TTL. This number and the mean TTL are estimated from a sample.
+    pub with_ttl: usize,
     pub mean_millis: u64,
 }
 
@@ -86,13 +86,13 @@ pub(super) async fn census<E: Env>(front: &Front<E>) -> Result<Option<Census>, E
     if next.is_some() {
         return Ok(None);
     }
-    let mut lifetimes = Vec::new();
+    let mut ttls = Vec::new();
     for key in &sample {
-        let found = front.read(Read { key: key.clone(), detail: ReadDetail::Lifetime }).await?;
-        lifetimes.extend(found.and_then(|found| found.millis_left));
+        let found = front.read(Read { key: key.clone(), detail: ReadDetail::Ttl }).await?;
+        ttls.extend(found.and_then(|found| found.millis_left));
     }
-    let mean_millis = lifetimes.iter().sum::<u64>() / lifetimes.len().max(1) as u64;
-    Ok(Some(Census { keys: count, with_lifetime: count * lifetimes.len() / sample.len().max(1), mean_millis }))
+    let mean_millis = ttls.iter().sum::<u64>() / ttls.len().max(1) as u64;
+    Ok(Some(Census { keys: count, with_ttl: count * ttls.len() / sample.len().max(1), mean_millis }))
 }
 
 /// `KEYS`.

@@ -189,9 +189,9 @@ impl Draft {
 
     /// Whether it is done.
     fn copy(&mut self, from: &Bytes, to: &Bytes, may_replace: bool) -> bool {
-        let lifetime = self.slots[from].lifetime();
+        let ttl = self.slots[from].ttl();
         let value = self.slots[from].value().filter(|_| may_replace || !self.slots[to].is_there());
-        value.cloned().map(|value| self.edit(to, |slot| slot.put(value, Some(lifetime)))).is_some()
+        value.cloned().map(|value| self.edit(to, |slot| slot.put(value, Some(ttl)))).is_some()
     }
 
     fn edit<T>(&mut self, key: &Bytes, edit: impl FnOnce(&mut Slot) -> T) -> T {

@@ -102,6 +102,6 @@ async fn keyspace<E: Env>(front: &Front<E>) -> Option<String> {
     let mut page = Share::default();
     front.budget.requests.resize(&mut page, all_keys::PAGE_BYTES).ok()?;
     let census = within(&front.env, KEYSPACE_TIME_MAX, all_keys::census(front)).await?.ok()??;
-    let all_keys::Census { keys, with_lifetime, mean_millis } = census;
-    (keys > 0).then(|| format!("db0:keys={keys},expires={with_lifetime},avg_ttl={mean_millis}"))
+    let all_keys::Census { keys, with_ttl, mean_millis } = census;
+    (keys > 0).then(|| format!("db0:keys={keys},expires={with_ttl},avg_ttl={mean_millis}"))
 }

@@ -9,7 +9,7 @@ use super::{
     resp::Reply,
     slot::{Clock, Expiry, Slot, millis_left, unix_end},
 };
-use crate::wire::{Answer, Edit, KeyUse, Lifetime, Op, Step, StepResult, When, Write, WriteDetail};
+use crate::wire::{Answer, Edit, KeyUse, Op, Step, StepResult, Ttl, When, Write, WriteDetail};
 
 /// Bytes of the longest integer, with its sign.
 const INTEGER_BYTES_MAX: usize = 20;
@@ -18,15 +18,15 @@ const INTEGER_BYTES_MAX: usize = 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ExpireIf {
     Always,
-    /// The key has no lifetime.
+    /// The key has no TTL.
     Forever,
-    /// The key has a lifetime.
+    /// The key has a TTL.
     Limited,
-    /// The new lifetime is longer.
+    /// The new TTL is longer.
     Longer,
-    /// The new lifetime is shorter.
+    /// The new TTL is shorter.
     Shorter,
-    /// The key has a lifetime, and the new one is shorter.
+    /// The key has a TTL, and the new one is shorter.
     LimitedAndShorter,
 }
 
@@ -38,7 +38,7 @@ pub(super) enum SetReply {
     OldValue,
 }
 
-/// The unit in which a lifetime is given.
+/// The unit in which a TTL is given.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Unit {
     Seconds,
@@ -53,9 +53,9 @@ pub(super) enum OnKey {
     Length,
     Exists,
     Type,
-    /// The rest of the lifetime.
+    /// The rest of the TTL.
     TimeLeft(Unit),
-    /// The Unix time at which the lifetime ends.
+    /// The Unix time at which the TTL ends.
     End(Unit),
     Set {
         value: Bytes,
@@ -90,11 +90,11 @@ fn error(why: &str) -> Reply {
 }
 
 impl ExpireIf {
-    /// `new` is `None` for a lifetime that is over.
-    fn holds(self, old: Lifetime, new: Option<Lifetime>, clock: Clock) -> bool {
-        // It is `None` where the key has no lifetime.
+    /// `new` is `None` for a TTL that is over.
+    fn holds(self, old: Ttl, new: Option<Ttl>, clock: Clock) -> bool {
+        // The comparison is `None` where the key has no TTL.
         let order = match (new, old) {
-            (Some(Lifetime::Until { unix_end: new, .. }), Lifetime::Until { unix_end: old, .. }) => Some(new.cmp(&old)),
+            (Some(Ttl::Until { unix_end: new, .. }), Ttl::Until { unix_end: old, .. }) => Some(new.cmp(&old)),
             _ => millis_left(old, clock).map(|old| new.and_then(|new| millis_left(new, clock)).cmp(&Some(old))),
         };
         match self {
@@ -146,8 +146,8 @@ impl OnKey {
     pub fn op(&self, key: &Bytes, clock: impl FnOnce() -> Clock) -> Option<Op> {
         use WriteDetail::{Number, OldValue, Version};
         let write = |when, edit, expiry: Expiry, detail| {
-            let (edit, lifetime) = expiry.of(edit, clock())?;
-            Some(Op::Write(Write { key: key.clone(), when, edit, lifetime, id: None, detail }))
+            let (edit, ttl) = expiry.of(edit, clock())?;
+            Some(Op::Write(Write { key: key.clone(), when, edit, ttl, id: None, detail }))
         };
         match self.clone() {
             OnKey::Get => Some(Op::get(key.clone())),
@@ -162,7 +162,7 @@ impl OnKey {
             OnKey::Expire(expiry, ExpireIf::Always) => write(When::Present, Edit::Keep, expiry, Number),
             OnKey::Remove => write(When::Present, Edit::Remove, Expiry::Forever, Version),
             OnKey::GetAndRemove => write(When::Present, Edit::Remove, Expiry::Forever, OldValue),
-            // It writes only a key that has a lifetime, which `WATCH` shows.
+            // The command writes only a key that has a TTL, which `WATCH` shows.
             OnKey::GetAndExpire(Expiry::Forever) => None,
             OnKey::GetAndExpire(expiry) => write(When::Present, Edit::Keep, expiry, OldValue),
             _ => None,
@@ -194,16 +194,16 @@ impl OnKey {
 
     /// The step of a program that does it, if there is one and the reply is short.
     pub fn step(&self, key: &Bytes, clock: Clock) -> Option<Step> {
-        let (edit, lifetime) = match self.clone() {
+        let (edit, ttl) = match self.clone() {
             OnKey::Set { value, when: When::Always, expiry, reply: SetReply::Ok } => {
                 expiry.of(Edit::Put(value), clock)?
             }
-            OnKey::Add(by) => (Edit::Add(by), Lifetime::Keep),
+            OnKey::Add(by) => (Edit::Add(by), Ttl::Keep),
             OnKey::Expire(expiry, ExpireIf::Always) => expiry.of(Edit::Keep, clock)?,
-            OnKey::Remove => (Edit::Remove, Lifetime::Forever),
+            OnKey::Remove => (Edit::Remove, Ttl::Forever),
             _ => return None,
         };
-        Some(Step::Write(key.clone(), edit, lifetime))
+        Some(Step::Write(key.clone(), edit, ttl))
     }
 
     /// The reply, if [`Self::step`] had this result.
@@ -225,14 +225,14 @@ impl OnKey {
             OnKey::Length => Reply::Number(slot.length() as i64),
             OnKey::Exists => Reply::Number(is_there.into()),
             OnKey::Type => Reply::status(if is_there { "string" } else { "none" }),
-            OnKey::TimeLeft(unit) => unit.reply(is_there, millis_left(slot.lifetime(), clock)),
-            OnKey::End(unit) => unit.reply(is_there, unix_end(slot.lifetime(), clock)),
+            OnKey::TimeLeft(unit) => unit.reply(is_there, millis_left(slot.ttl(), clock)),
+            OnKey::End(unit) => unit.reply(is_there, unix_end(slot.ttl(), clock)),
             OnKey::Set { value, when, expiry, reply } => {
-                set(slot, when.holds(is_there.then_some(0)), value, expiry.lifetime(clock), *reply)
+                set(slot, when.holds(is_there.then_some(0)), value, expiry.ttl(clock), *reply)
             }
             OnKey::SetIf { expected, value, expiry, reply } => {
                 let holds = slot.value() == Some(expected);
-                set(slot, holds, value, expiry.lifetime(clock), *reply)
+                set(slot, holds, value, expiry.ttl(clock), *reply)
             }
             OnKey::RemoveIf(expected) if slot.value() != Some(expected) => Reply::Number(0),
             OnKey::SetRange(_, part) if part.is_empty() => Reply::Number(slot.length() as i64),
@@ -241,15 +241,15 @@ impl OnKey {
             OnKey::Add(by) => add(slot, *by, value_bytes_max),
             OnKey::AddFloat(by) => match decimal::add(slot.value().map_or(b"0", |value| value), by) {
                 Ok(sum) => {
-                    slot.put(sum.clone().into(), Some(Lifetime::Keep));
+                    slot.put(sum.clone().into(), Some(Ttl::Keep));
                     Reply::text(sum)
                 }
                 Err(why) => error(why),
             },
             OnKey::Expire(expiry, condition) => {
-                let is_done = is_there && condition.holds(slot.lifetime(), expiry.lifetime(clock), clock);
+                let is_done = is_there && condition.holds(slot.ttl(), expiry.ttl(clock), clock);
                 if is_done {
-                    slot.expire(expiry.lifetime(clock));
+                    slot.expire(expiry.ttl(clock));
                 }
                 Reply::Number(is_done.into())
             }
@@ -261,7 +261,7 @@ impl OnKey {
                 if *expiry == Expiry::Forever {
                     persist(slot);
                 } else if is_there {
-                    slot.expire(expiry.lifetime(clock));
+                    slot.expire(expiry.ttl(clock));
                 }
                 Reply::text_or_nil(old)
             }
@@ -272,7 +272,7 @@ impl OnKey {
 }
 
 impl Unit {
-    /// As `TTL` has it: -2 for a missing key, -1 for one without a lifetime.
+    /// The reply of the command `TTL`: -2 for a missing key, -1 for one without a TTL.
     fn reply(self, is_there: bool, millis: Option<u64>) -> Reply {
         Reply::Number(match (millis, self) {
             (None, _) if is_there => -1,
@@ -284,10 +284,10 @@ impl Unit {
 }
 
 /// A `SET` whose condition `holds`, or not.
-fn set(slot: &mut Slot, holds: bool, value: &Bytes, lifetime: Option<Lifetime>, reply: SetReply) -> Reply {
+fn set(slot: &mut Slot, holds: bool, value: &Bytes, ttl: Option<Ttl>, reply: SetReply) -> Reply {
     let old = slot.value().cloned();
     if holds {
-        slot.put(value.clone(), lifetime);
+        slot.put(value.clone(), ttl);
     }
     match reply {
         SetReply::Ok if holds => Reply::OK,
@@ -297,13 +297,13 @@ fn set(slot: &mut Slot, holds: bool, value: &Bytes, lifetime: Option<Lifetime>, 
     }
 }
 
-/// Whether the key had a lifetime.
+/// Whether the key had a TTL.
 fn persist(slot: &mut Slot) -> bool {
-    let had_lifetime = slot.lifetime() != Lifetime::Forever;
-    if had_lifetime {
-        slot.expire(Some(Lifetime::Forever));
+    let had_ttl = slot.ttl() != Ttl::Forever;
+    if had_ttl {
+        slot.expire(Some(Ttl::Forever));
     }
-    had_lifetime
+    had_ttl
 }
 
 fn add(slot: &mut Slot, by: i64, value_bytes_max: usize) -> Reply {
@@ -311,7 +311,7 @@ fn add(slot: &mut Slot, by: i64, value_bytes_max: usize) -> Reply {
     let digits = slot.value().map(|value| value.slice(..value.len().min(INTEGER_BYTES_MAX + 1)));
     match Edit::Add(by).result(digits.as_ref(), value_bytes_max as u64) {
         Ok((value, sum)) => {
-            slot.put(value.unwrap_or_default(), Some(Lifetime::Keep));
+            slot.put(value.unwrap_or_default(), Some(Ttl::Keep));
             Reply::Number(sum)
         }
         Err(why) => error(&why),
@@ -358,7 +358,7 @@ mod tests {
     }
 
     fn put(value: &'static str) -> Option<Change> {
-        Some(Change::Put(value.into(), Lifetime::Keep))
+        Some(Change::Put(value.into(), Ttl::Keep))
     }
 
     #[test]
@@ -382,10 +382,10 @@ mod tests {
     }
 
     #[test]
-    fn lifetimes_have_conditions() {
+    fn ttls_have_conditions() {
         let expire = |condition, before| {
             let (reply, change) = after(OnKey::Expire(Expiry::Millis(50), condition), slot("v", before, None));
-            assert_eq!(change, (reply == Reply::Number(1)).then_some(Change::Keep(Lifetime::Millis(50))));
+            assert_eq!(change, (reply == Reply::Number(1)).then_some(Change::Keep(Ttl::Millis(50))));
             reply == Reply::Number(1)
         };
         assert!(expire(ExpireIf::Always, Some(9)) && expire(ExpireIf::Forever, None));
@@ -395,7 +395,7 @@ mod tests {
         let over = after(OnKey::Expire(Expiry::Over, ExpireIf::Always), slot("v", None, None));
         assert_eq!(over, (Reply::Number(1), Some(Change::Remove)));
         let persisted = after(OnKey::Persist, slot("v", Some(1), None));
-        assert_eq!(persisted, (Reply::Number(1), Some(Change::Keep(Lifetime::Forever))));
+        assert_eq!(persisted, (Reply::Number(1), Some(Change::Keep(Ttl::Forever))));
         assert_eq!(after(OnKey::Persist, slot("v", None, None)), (Reply::Number(0), None));
         let left = |command| after(command, slot("v", Some(1600), None)).0;
         assert_eq!(left(OnKey::TimeLeft(Unit::Seconds)), Reply::Number(2));

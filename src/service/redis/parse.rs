@@ -11,7 +11,7 @@ use super::{
     on_key::{ExpireIf, OnKey, SetReply, Unit},
     slot::Expiry,
 };
-use crate::wire::{Lifetime, When, number};
+use crate::wire::{Ttl, When, number};
 
 const WORD_BYTES_MAX: usize = 64;
 /// Bytes of a wrong request that its error shows.
@@ -157,7 +157,7 @@ impl Args<'_> {
         Ok(KeyCommand::Copy { from, to, may_replace })
     }
 
-    /// A lifetime in these words: `EX`, `PX`, `EXAT` or `PXAT`.
+    /// A TTL in these words: `EX`, `PX`, `EXAT` or `PXAT`.
     fn expiry(&self, unit: &str, length: &Bytes) -> Result<Expiry, String> {
         let length = integer(length)?;
         let invalid = || format!("ERR invalid expire time in '{}' command", self.name.to_string().to_ascii_lowercase());
@@ -168,7 +168,7 @@ impl Args<'_> {
         match millis {
             ..=0 if may_be_over => Ok(Expiry::Over),
             ..=0 => Err(invalid()),
-            _ if is_absolute || millis as u64 > Lifetime::MILLIS_MAX => Ok(Expiry::At(end as u64)),
+            _ if is_absolute || millis as u64 > Ttl::MILLIS_MAX => Ok(Expiry::At(end as u64)),
             _ => Ok(Expiry::Millis(millis as u64)),
         }
     }
@@ -261,7 +261,7 @@ impl Args<'_> {
             [true, ..] => return Err("ERR NX and XX, GT or LT options at the same time are not compatible".into()),
             [_, _, true, true] => return Err("ERR GT and LT options at the same time are not compatible".into()),
             [_, true, false, false] => ExpireIf::Limited,
-            // A key without a lifetime has the longest one.
+            // A key without a TTL has the longest one.
             [_, _, true, false] => ExpireIf::Longer,
             [_, false, false, true] => ExpireIf::Shorter,
             [_, true, false, true] => ExpireIf::LimitedAndShorter,
@@ -270,7 +270,7 @@ impl Args<'_> {
     }
 }
 
-/// Reads an option on the lifetime into `timing`: a unit with its length, or the word `plain`. A command may repeat
+/// Reads an option on the TTL into `timing`: a unit with its length, or the word `plain`. A command may repeat
 /// such an option, but not mix two.
 fn read_timing<'a>(
     timing: &mut Option<(String, Option<&'a Bytes>)>,
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lifetime_may_be_over() {
+    fn a_ttl_may_be_over() {
         assert_eq!(on_key("EXPIRE k -5"), OnKey::Expire(Expiry::Over, ExpireIf::Always));
         assert_eq!(on_key("EXPIREAT k 1003 GT"), OnKey::Expire(Expiry::At(1_003_000), ExpireIf::Longer));
         assert_eq!(on_key("PEXPIRE k 30"), OnKey::Expire(Expiry::Millis(30), ExpireIf::Always));

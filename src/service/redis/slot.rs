@@ -2,18 +2,18 @@
 
 use bytes::{Bytes, BytesMut};
 
-use crate::wire::{Change, Edit, Lifetime, Seen};
+use crate::wire::{Change, Edit, Seen, Ttl};
 
 /// The wall clock of this node.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Clock {
     /// Milliseconds since 1970.
     pub unix: u64,
-    /// Whether the cluster knows [`Lifetime::Until`].
+    /// Whether the cluster knows [`Ttl::Until`].
     pub keeps_ends: bool,
 }
 
-/// The lifetime of a key after a command.
+/// The TTL of a key after a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Expiry {
     Keep,
@@ -26,26 +26,26 @@ pub(super) enum Expiry {
 }
 
 impl Expiry {
-    /// The lifetime that the store gets; `None` if it is over.
-    pub fn lifetime(self, clock: Clock) -> Option<Lifetime> {
+    /// The TTL that the store gets; `None` if it is over.
+    pub fn ttl(self, clock: Clock) -> Option<Ttl> {
         match self {
-            Expiry::Keep => Some(Lifetime::Keep),
-            Expiry::Forever => Some(Lifetime::Forever),
-            Expiry::Millis(millis) => Some(Lifetime::Millis(millis)),
+            Expiry::Keep => Some(Ttl::Keep),
+            Expiry::Forever => Some(Ttl::Forever),
+            Expiry::Millis(millis) => Some(Ttl::Millis(millis)),
             Expiry::At(unix_end) if unix_end > clock.unix => {
-                let millis = (unix_end - clock.unix).min(Lifetime::MILLIS_MAX);
-                Some(if clock.keeps_ends { Lifetime::Until { millis, unix_end } } else { Lifetime::Millis(millis) })
+                let millis = (unix_end - clock.unix).min(Ttl::MILLIS_MAX);
+                Some(if clock.keeps_ends { Ttl::Until { millis, unix_end } } else { Ttl::Millis(millis) })
             }
             Expiry::At(_) | Expiry::Over => None,
         }
     }
 
-    /// How the store writes `edit` with it. A lifetime that is over removes the key. `None` if that key would be new:
-    /// a single edit cannot let it come and go, which `WATCH` must notice.
-    pub fn of(self, edit: Edit, clock: Clock) -> Option<(Edit, Lifetime)> {
-        match self.lifetime(clock) {
-            Some(lifetime) => Some((edit, lifetime)),
-            None => (edit == Edit::Keep).then_some((Edit::Remove, Lifetime::Forever)),
+    /// How the store writes `edit` with this expiry. A TTL that is over removes the key. `None` if that key would be
+    /// new: a single edit cannot let it come and go, which `WATCH` must notice.
+    pub fn of(self, edit: Edit, clock: Clock) -> Option<(Edit, Ttl)> {
+        match self.ttl(clock) {
+            Some(ttl) => Some((edit, ttl)),
+            None => (edit == Edit::Keep).then_some((Edit::Remove, Ttl::Forever)),
         }
     }
 }
@@ -54,24 +54,23 @@ impl Expiry {
 #[derive(Clone, Debug)]
 pub(super) struct Slot {
     value: Option<Bytes>,
-    /// Never [`Lifetime::Keep`].
-    lifetime: Lifetime,
+    /// The key's TTL, which is never [`Ttl::Keep`].
+    ttl: Ttl,
     has_new_value: bool,
-    has_new_lifetime: bool,
+    has_new_ttl: bool,
 }
 
 impl Slot {
-    pub const MISSING: Slot =
-        Slot { value: None, lifetime: Lifetime::Forever, has_new_value: false, has_new_lifetime: false };
+    pub const MISSING: Slot = Slot { value: None, ttl: Ttl::Forever, has_new_value: false, has_new_ttl: false };
 
     pub fn new(seen: &Seen) -> Slot {
         let Some(found) = &seen.found else { return Slot::MISSING };
-        let lifetime = match (found.millis_left, seen.unix_end) {
-            (Some(millis), Some(unix_end)) => Lifetime::Until { millis, unix_end },
-            (Some(millis), None) => Lifetime::Millis(millis),
-            (None, _) => Lifetime::Forever,
+        let ttl = match (found.millis_left, seen.unix_end) {
+            (Some(millis), Some(unix_end)) => Ttl::Until { millis, unix_end },
+            (Some(millis), None) => Ttl::Millis(millis),
+            (None, _) => Ttl::Forever,
         };
-        Slot { value: Some(found.value.clone()), lifetime, ..Slot::MISSING }
+        Slot { value: Some(found.value.clone()), ttl, ..Slot::MISSING }
     }
 
     pub fn value(&self) -> Option<&Bytes> {
@@ -92,21 +91,21 @@ impl Slot {
         if self.has_new_value { self.length() } else { 0 }
     }
 
-    pub fn lifetime(&self) -> Lifetime {
-        self.lifetime
+    pub fn ttl(&self) -> Ttl {
+        self.ttl
     }
 
-    /// Writes a value. Without a lifetime the key is removed.
-    pub fn put(&mut self, value: Bytes, lifetime: Option<Lifetime>) {
+    /// Writes a value. If `ttl` is `None`, the TTL is over and the key is removed.
+    pub fn put(&mut self, value: Bytes, ttl: Option<Ttl>) {
         (self.value, self.has_new_value) = (Some(value), true);
-        self.expire(lifetime);
+        self.expire(ttl);
     }
 
-    /// Changes the lifetime of a key that is there. Without a lifetime the key is removed.
-    pub fn expire(&mut self, lifetime: Option<Lifetime>) {
-        match lifetime {
-            Some(Lifetime::Keep) => {}
-            Some(lifetime) => (self.lifetime, self.has_new_lifetime) = (lifetime, true),
+    /// Changes the TTL of a key that is there. If `ttl` is `None`, the TTL is over and the key is removed.
+    pub fn expire(&mut self, ttl: Option<Ttl>) {
+        match ttl {
+            Some(Ttl::Keep) => {}
+            Some(ttl) => (self.ttl, self.has_new_ttl) = (ttl, true),
             None => drop(self.remove()),
         }
     }
@@ -114,7 +113,7 @@ impl Slot {
     /// Gives the value that it had.
     pub fn remove(&mut self) -> Option<Bytes> {
         let old = self.value.take()?;
-        *self = Slot { has_new_value: true, has_new_lifetime: true, ..Slot::MISSING };
+        *self = Slot { has_new_value: true, has_new_ttl: true, ..Slot::MISSING };
         Some(old)
     }
 
@@ -124,33 +123,33 @@ impl Slot {
         let mut new = BytesMut::from(self.value.take().unwrap_or_default());
         new.resize(new.len().max(at + part.len()), 0);
         new[at..at + part.len()].copy_from_slice(part);
-        self.put(new.freeze(), Some(Lifetime::Keep));
+        self.put(new.freeze(), Some(Ttl::Keep));
     }
 
     /// The effect of all commands, if one has written.
     pub fn change(self) -> Option<Change> {
-        let lifetime = if self.has_new_lifetime { self.lifetime } else { Lifetime::Keep };
+        let ttl = if self.has_new_ttl { self.ttl } else { Ttl::Keep };
         match self.value {
-            _ if !self.has_new_value => self.has_new_lifetime.then_some(Change::Keep(lifetime)),
-            Some(value) => Some(Change::Put(value, lifetime)),
+            _ if !self.has_new_value => self.has_new_ttl.then_some(Change::Keep(ttl)),
+            Some(value) => Some(Change::Put(value, ttl)),
             None => Some(Change::Remove),
         }
     }
 }
 
-/// The milliseconds that a lifetime has left, if it has an end.
-pub(super) fn millis_left(lifetime: Lifetime, clock: Clock) -> Option<u64> {
-    match lifetime {
-        // The store counts no further than its longest lifetime.
-        Lifetime::Until { unix_end, .. } if unix_end > clock.unix + Lifetime::MILLIS_MAX => Some(unix_end - clock.unix),
-        _ => lifetime.millis(),
+/// The milliseconds that a TTL has left, if it has an end.
+pub(super) fn millis_left(ttl: Ttl, clock: Clock) -> Option<u64> {
+    match ttl {
+        // The store counts no further than its longest TTL.
+        Ttl::Until { unix_end, .. } if unix_end > clock.unix + Ttl::MILLIS_MAX => Some(unix_end - clock.unix),
+        _ => ttl.millis(),
     }
 }
 
-/// The Unix time in milliseconds at which a lifetime ends, if it does.
-pub(super) fn unix_end(lifetime: Lifetime, clock: Clock) -> Option<u64> {
-    match lifetime {
-        Lifetime::Until { unix_end, .. } => Some(unix_end),
-        _ => lifetime.millis().map(|millis| clock.unix + millis),
+/// The Unix time in milliseconds at which a TTL ends, if it does.
+pub(super) fn unix_end(ttl: Ttl, clock: Clock) -> Option<u64> {
+    match ttl {
+        Ttl::Until { unix_end, .. } => Some(unix_end),
+        _ => ttl.millis().map(|millis| clock.unix + millis),
     }
 }

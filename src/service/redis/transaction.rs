@@ -21,7 +21,7 @@ use crate::{
     front::Front,
     probe::probe,
     types::ClusterVersion,
-    wire::{Change, Edit, KEYS_MAX, KeyUse, Lifetime, Program, Read, ReadDetail, Seen, Test, When, Write, WriteDetail},
+    wire::{Change, Edit, KEYS_MAX, KeyUse, Program, Read, ReadDetail, Seen, Test, Ttl, When, Write, WriteDetail},
 };
 
 /// In a cluster that cannot lock keys, a command is tried so often if others write to its key meanwhile.
@@ -233,8 +233,8 @@ impl<E: Env> Batch<E> {
         // A follower may answer a plain read.
         if keys.len() == 1 && (transaction.takes_plain_read() || !self.has_transactions()) {
             let seen = self.in_time(true, fetch(&self.front, key)).await?;
-            // The end that a client has named may lie beyond the store's longest lifetime.
-            let is_far = seen.found.as_ref().and_then(|found| found.millis_left) > Some(Lifetime::MILLIS_MAX / 2);
+            // The end that a client has named may lie beyond the store's longest TTL.
+            let is_far = seen.found.as_ref().and_then(|found| found.millis_left) > Some(Ttl::MILLIS_MAX / 2);
             if !is_far || !self.has_transactions() {
                 return Ok(Sight::from([(key.clone(), seen)]));
             }
@@ -318,16 +318,16 @@ pub(super) fn replies_too_long(bytes_max: usize) -> Error {
 }
 
 fn write_of(key: Bytes, change: Change) -> Write {
-    let (edit, lifetime) = match change {
-        Change::Put(value, lifetime) => (Edit::Put(value), lifetime),
-        Change::Keep(lifetime) => (Edit::Keep, lifetime),
-        Change::Remove => (Edit::Remove, Lifetime::Forever),
+    let (edit, ttl) = match change {
+        Change::Put(value, ttl) => (Edit::Put(value), ttl),
+        Change::Keep(ttl) => (Edit::Keep, ttl),
+        Change::Remove => (Edit::Remove, Ttl::Forever),
     };
-    Write { lifetime, ..Write::plain(key, edit) }
+    Write { ttl, ..Write::plain(key, edit) }
 }
 
-/// The key by a plain read, which knows its version and the rest of its lifetime, and nothing of its shard.
+/// The key by a plain read, which knows its version and the rest of its TTL, and nothing of its shard.
 pub(super) async fn fetch<E: Env>(front: &Front<E>, key: &Bytes) -> Result<Seen, Error> {
-    let found = front.read(Read { key: key.clone(), detail: ReadDetail::Lifetime }).await?;
+    let found = front.read(Read { key: key.clone(), detail: ReadDetail::Ttl }).await?;
     Ok(Seen { found, unix_end: None, revision: 0, removed: 0, is_in_doubt: false })
 }

@@ -269,7 +269,7 @@ fn has_effects(settlements: &Settlements) -> bool {
 /// Whether one of these writes starts a TTL.
 pub(super) fn starts_ttl(settlements: &Settlements) -> bool {
     settlements.iter().any(|(_, effect)| match effect.as_ref().and_then(|effect| effect.change.as_ref()) {
-        Some(Change::Put(_, lifetime) | Change::Keep(lifetime)) => lifetime.millis().is_some(),
+        Some(Change::Put(_, ttl) | Change::Keep(ttl)) => ttl.millis().is_some(),
         Some(Change::Remove) | None => false,
     })
 }

@@ -91,7 +91,7 @@ pub(super) fn is_short<K: AsRef<[u8]>>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::{Edit, Lifetime, Step};
+    use crate::wire::{Edit, Step, Ttl};
 
     fn choose(then: Vec<Step>, has_id: bool, committing_shard: Option<Range<usize>>) -> Strategy {
         let program = Program { conditions: Vec::new(), then, otherwise: Vec::new() };
@@ -107,8 +107,7 @@ mod tests {
 
     #[test]
     fn only_a_short_write_without_an_id_is_left_to_one_of_its_shards() {
-        let put =
-            |key: &'static str, bytes| Step::Write(key.into(), Edit::Put(vec![0; bytes].into()), Lifetime::Forever);
+        let put = |key: &'static str, bytes| Step::Write(key.into(), Edit::Put(vec![0; bytes].into()), Ttl::Forever);
         let puts = |bytes| vec![put("a", bytes), put("z", 1)];
         assert_eq!(choose(vec![Step::Get("a".into()), Step::Get("z".into())], false, Some(0..1)), Strategy::ReadOnly);
         assert_eq!(choose(puts(1 << 20), true, None), Strategy::OneShard);

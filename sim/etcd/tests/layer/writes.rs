@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use matrixkv_base::{
     types::ClusterVersion,
-    wire::{Edit, Lifetime, Program, Step},
+    wire::{Edit, Program, Step, Ttl},
 };
 use matrixkv_etcd::fence_appliers;
 
@@ -111,7 +111,7 @@ fn a_late_write_of_an_applier_does_not_enter_a_restored_keyspace() {
         cluster.client(0).put("a", "", 0).await.unwrap();
         sleep(secs(1)).await;
         cluster.kill(0);
-        let write = |key, edit| Step::Write(key, edit, Lifetime::Forever);
+        let write = |key, edit| Step::Write(key, edit, Ttl::Forever);
         cluster.tamper(|stored| {
             let copy = |lane: Bytes| write(lane.clone(), Edit::Put(stored.get(&lane).unwrap()));
             for then in [vec![write(layout().applier(), Edit::Remove)], layout().lanes().map(copy).collect()] {

@@ -2,7 +2,7 @@
 //!
 //! - All balances add up to zero.
 //! - A balance has each transfer that was done before, and none that was refused or sent later.
-//! - The twins are equal, unless the lifetime of one may be over.
+//! - The twins are equal, unless the TTL of one may be over.
 //! - A twin has the value of a write that no other one had replaced before.
 
 use std::{collections::BTreeMap, time::Duration};
@@ -71,13 +71,11 @@ fn judge_accounts<'a>(
     Ok(())
 }
 
-/// The last write of the twins in a transaction: its value, and whether its lifetime may be over by `until`.
+/// The last write of the twins in a transaction: its value, and whether its TTL may be over by `until`.
 fn twin_write(transaction: &Transaction, clocks: &FastClocks, until: Duration) -> Option<(Content, bool)> {
     let counted = until.saturating_sub(transaction.asked) + clocks.gain(transaction.asked, until) + ROUNDING;
     transaction.steps.iter().rev().find_map(|step| match step {
-        Step::Set(_, number, lifetime) => {
-            Some((Some(number.to_string()), lifetime.is_some_and(|lifetime| lifetime <= counted)))
-        }
+        Step::Set(_, number, ttl) => Some((Some(number.to_string()), ttl.is_some_and(|ttl| ttl <= counted))),
         Step::Delete(_) => Some((None, false)),
         _ => None,
     })

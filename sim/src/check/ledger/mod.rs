@@ -51,7 +51,7 @@ pub enum Step {
     Append(Key, u64),
     /// Adds to a balance.
     Add(Key, i64),
-    /// Writes a twin, which may get a lifetime.
+    /// Writes a twin, which may get a TTL.
     Set(Key, u64, Option<Duration>),
     /// Removes a twin.
     Delete(Key),
@@ -216,8 +216,8 @@ impl fmt::Display for Transaction {
             Step::Append(key, element) => write!(f, " append {element} to {key};"),
             Step::Add(key, amount) => write!(f, " add {amount} to {key};"),
             Step::Set(key, number, None) => write!(f, " set {key} to {number};"),
-            Step::Set(key, number, Some(lifetime)) => {
-                write!(f, " set {key} to {number} for {};", show::time(*lifetime))
+            Step::Set(key, number, Some(ttl)) => {
+                write!(f, " set {key} to {number} for {};", show::time(*ttl))
             }
             Step::Delete(key) => write!(f, " delete {key};"),
         })

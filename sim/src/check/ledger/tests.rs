@@ -47,9 +47,9 @@ fn transfers_are_atomic() {
 }
 
 #[test]
-fn twins_are_equal_unless_a_lifetime_ends() {
+fn twins_are_equal_unless_a_ttl_ends() {
     let [a, b] = Key::TWINS;
-    let write = |lifetime| [Step::Set(a, 3, lifetime), Step::Set(b, 3, lifetime)];
+    let write = |ttl| [Step::Set(a, 3, ttl), Step::Set(b, 3, ttl)];
     demand_atomic(&write(None), &[(a, ""), (b, "")], &[(a, "3"), (b, "")], &[(a, "3"), (b, "3")]);
     assert_eq!(judge(&write(Some(Duration::from_secs(1))), Outcome::Done, 5, &[(a, "3"), (b, "")]), None);
     assert!(judge(&write(Some(Duration::from_secs(5))), Outcome::Done, 5, &[(a, "3"), (b, "")]).is_some());

@@ -27,8 +27,8 @@ const WRITERS: usize = 4;
 const WRITE_PAUSE: Duration = Duration::from_millis(40);
 const RESHAPE_PAUSE: Duration = Duration::from_millis(700);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
-/// The longest lifetime of a key.
-const LIFETIME_MAX: Duration = Duration::from_secs(1);
+/// The longest TTL of a key.
+const TTL_MAX: Duration = Duration::from_secs(1);
 /// The time for each of the last steps, which meet no more faults.
 const PATIENCE: Duration = Duration::from_secs(40);
 
@@ -149,7 +149,7 @@ impl Mirror {
             cluster.record().count("skipped mirror", 1);
         } else {
             self.programs.write_some(&mut seeded_rng(cluster.seed(), "last writes of the mirror")).await;
-            cluster.sleep(LIFETIME_MAX).await;
+            cluster.sleep(TTL_MAX).await;
             self.programs.demand(async || self.programs.compare().await).await;
         }
         self.watcher.abort();
@@ -214,7 +214,7 @@ impl Programs {
         let written = match rng.below(20) {
             0 => self.client.delete_range(Keys::range(&one, key(first + 8))).await,
             1..4 => self.client.delete(&one).await,
-            4..7 => self.client.set_for(&one, value(&one), rng.duration(WRITE_PAUSE, LIFETIME_MAX)).await,
+            4..7 => self.client.set_for(&one, value(&one), rng.duration(WRITE_PAUSE, TTL_MAX)).await,
             7..10 => {
                 let txn = Txn::new().then(Step::set(&one, value(&one))).then(Step::set(&other, value(&other)));
                 self.client.txn(&txn).await.map(drop)

@@ -12,9 +12,10 @@ use matrixkv::{
 };
 
 use super::{
-    Client, Observed, lifetime,
+    Client, Observed,
     reserved::without_reserved,
     scan::{Rows, wrong},
+    ttl,
 };
 use crate::{
     check::reads::Read,
@@ -71,7 +72,7 @@ async fn export(client: &mut Client<impl Cluster>, node: usize, first: usize, pa
         record.count("later pages of exports", 1);
         next = later.next;
     }
-    rows.iter().for_each(|(key, value)| lifetime::judge_found(client, key, value, asked_at));
+    rows.iter().for_each(|(key, value)| ttl::judge_found(client, key, value, asked_at));
     // The pages of an export that broke off count too.
     let end = next.map_or(opening.end, |next| next.from);
     read.range = without_reserved(KeyRange { start: from.into(), end: exact(&end) });

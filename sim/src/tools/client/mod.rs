@@ -6,7 +6,6 @@ mod etcd;
 pub mod export;
 pub mod foreign;
 mod foreign_reply;
-mod lifetime;
 pub mod once;
 mod operate;
 pub mod range;
@@ -15,6 +14,7 @@ pub(crate) mod reserved;
 pub mod resp;
 pub mod scan;
 pub mod swap;
+mod ttl;
 
 use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 
@@ -36,7 +36,7 @@ use crate::{
     record::{AT_PRESENT_BUILD, DONE, REFUSED, UNKNOWN},
 };
 
-pub use self::lifetime::MILLIS_MAX;
+pub use self::ttl::MILLIS_MAX;
 pub use crate::plan::fast_clocks;
 
 /// How much longer than the request deadline a client waits for an answer.
@@ -72,8 +72,8 @@ pub struct Ask {
     pub value: Option<String>,
     /// The value that a cas replaces.
     pub found: Option<Found>,
-    /// The lifetime of the key from then on, if it is limited.
-    pub lifetime: Option<Duration>,
+    /// The TTL that the write gives the key, if any.
+    pub ttl: Option<Duration>,
     /// The id of a write that may arrive several times.
     pub id: Option<String>,
 }
@@ -151,7 +151,7 @@ impl Observed {
 
 impl Ask {
     pub fn new(f: Function, key: String, value: Option<String>) -> Ask {
-        Ask { f, key, value, found: None, lifetime: None, id: None }
+        Ask { f, key, value, found: None, ttl: None, id: None }
     }
 }
 
@@ -227,7 +227,7 @@ impl<G: Cluster> Client<G> {
         }
     }
 
-    /// The bounds of lifetimes, as of now.
+    /// The bounds of TTLs, as of now.
     pub fn timing(&self) -> Timing {
         self.cluster.record().observer.model().timing(self.clocks.clone())
     }

@@ -8,7 +8,7 @@
 use matrixkv::http::kv;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
-use super::{Ask, Client, Observed, foreign, lifetime, once, redis};
+use super::{Ask, Client, Observed, foreign, once, redis, ttl};
 use crate::{
     cluster::Cluster,
     history::{EventType, Function, Value},
@@ -19,7 +19,7 @@ impl<G: Cluster> Client<G> {
         let node = self.cluster.foreign().map_or(node, |store| store.file.node_for(ask.f, node));
         self.write_down(EventType::Invoke, node, ask, ask.recorded());
         let asked_at = self.cluster.now();
-        lifetime::begins(self, ask);
+        ttl::begins(self, ask);
         let answer =
             if ask.id.is_some() { once::exchange(self, node, ask).await } else { self.exchange(node, ask).await };
         let (answered, why) = match answer {
@@ -30,7 +30,7 @@ impl<G: Cluster> Client<G> {
         self.demand_done(asked_at, node, &answered, || {
             format!("a {:?} of {}: {why}", ask.f, self.cluster.record().observer.reporter().key(&ask.key))
         });
-        lifetime::judge(self, ask, &answered, asked_at);
+        ttl::judge(self, ask, &answered, asked_at);
         let value = match &answered {
             Observed::Done(found) if matches!(ask.f, Function::Get | Function::Add) => Value::Text(found.clone()),
             _ => ask.recorded(),
@@ -88,8 +88,8 @@ impl Ask {
             let body = self.value.clone().unwrap_or_default().into_bytes();
             return ("PUT", kv::path(self.key.as_bytes()), Some((once::header_of(id), id.clone())), body);
         }
-        if let Some(lifetime) = self.lifetime {
-            let path = format!("{}?ttl={}ms", kv::path(self.key.as_bytes()), lifetime.as_millis());
+        if let Some(ttl) = self.ttl {
+            let path = format!("{}?ttl={}ms", kv::path(self.key.as_bytes()), ttl.as_millis());
             return ("PUT", path, None, self.value.clone().unwrap_or_default().into_bytes());
         }
         let (method, path, body) = self.plain_request();

@@ -61,7 +61,7 @@ pub async fn ask_foreign<G: Cluster>(client: &mut Client<G>, node: usize, ask: &
 
 async fn request<G: Cluster>(client: &mut Client<G>, node: usize, ask: &Ask) -> Result<Reply, RequestError> {
     let (key, value) = (ask.key.as_bytes(), ask.value.as_deref().unwrap_or_default().as_bytes());
-    let millis = ask.lifetime.map(|lifetime| lifetime.as_millis().to_string());
+    let millis = ask.ttl.map(|ttl| ttl.as_millis().to_string());
     let old = ask.found.as_ref().map(|found| found.value.as_deref());
     let args: Vec<&[u8]> = match (ask.f, &millis) {
         (Function::Cas, _) => match old.flatten() {

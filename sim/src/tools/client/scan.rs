@@ -17,7 +17,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 
 use super::reserved::without_reserved;
-use super::{BACK_OFF, Client, Observed, lifetime};
+use super::{BACK_OFF, Client, Observed, ttl};
 use crate::{
     check::{Invariant, reads::Read},
     cluster::Cluster,
@@ -64,7 +64,7 @@ pub async fn read(client: &mut Client<impl Cluster>, prefix: &str, node: usize) 
     let beyond = rows.keys().filter(|key| !asked.contains(*key)).cloned().collect();
     write_down(client, node, |_| EventType::Invoke, &beyond, &Rows::new());
     write_down(client, node, |_| EventType::Ok, &beyond, &rows);
-    rows.iter().for_each(|(key, value)| lifetime::judge_found(client, key, value, asked_at));
+    rows.iter().for_each(|(key, value)| ttl::judge_found(client, key, value, asked_at));
     Ok(())
 }
 
@@ -81,7 +81,7 @@ pub async fn read_some(client: &mut Client<impl Cluster>, node: usize, first: us
     let found = page(client, node, &start, &end, None, order).await;
     match &found {
         Ok((rows, next)) => {
-            rows.iter().for_each(|(key, value)| lifetime::judge_found(client, key, value, asked_at));
+            rows.iter().for_each(|(key, value)| ttl::judge_found(client, key, value, asked_at));
             let is_read = |key: &str| next.as_deref().is_none_or(|next| (key < next) == (order == Order::Ascending));
             write_down(client, node, |key| if is_read(key) { EventType::Ok } else { EventType::Fail }, &asked, rows);
         }

@@ -1,10 +1,10 @@
 //! Makes a history for the linearizability checker of the requests in a story, and judges the parts of the answers that
-//! a history lacks: versions, conditions, lifetimes, and the answers to copies of a write.
+//! a history lacks: versions, conditions, TTLs, and the answers to copies of a write.
 //!
 //! Each request is a client of its own. A scan or an export reads each key of its range, an export at the time of its
 //! first page. A deletion of a range deletes each of its keys. A transaction replaces the contents that it found when
-//! it locked its keys, between its first decision and the first answer that shows the commit. The end of a lifetime is
-//! a removal that is never answered, as in `workload::lifetime`.
+//! it locked its keys, between its first decision and the first answer that shows the commit. The end of a TTL is
+//! a removal that is never answered, as in the simulator's `tools::client::ttl`.
 //!
 //! An export consults no primary lock, since it must work while other shards are lost. So it may show the old value of a
 //! key that a committed transaction still locks. No other read may do that.
@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use matrixkv::types::Order;
 use matrixkv::wire::{
-    Answer, Change, DataReply, Edit, Exported, Found, Lifetime, Op, RangeAnswer, RangeOp, ReadDetail, Step, StepResult,
+    Answer, Change, DataReply, Edit, Exported, Found, Op, RangeAnswer, RangeOp, ReadDetail, Step, StepResult, Ttl,
     TxnAnswer, TxnId, TxnOp, When, Write, WriteDetail, Written,
 };
 
@@ -50,7 +50,7 @@ struct Call<'a> {
 /// The version of its key that an answer shows.
 pub(super) fn version(answer: &Answer) -> Option<u64> {
     match answer {
-        Answer::Found(Some(found), ReadDetail::Version | ReadDetail::Lifetime) => Some(found.version),
+        Answer::Found(Some(found), ReadDetail::Version | ReadDetail::Ttl) => Some(found.version),
         Answer::Written(written) => written.judged.version,
         _ => None,
     }
@@ -208,7 +208,7 @@ struct History {
     events: Vec<Event>,
     /// All keys that were written to.
     keys: BTreeSet<String>,
-    /// Keys whose value may have another lifetime than the put which wrote it.
+    /// Keys whose value may have another TTL than the put which wrote it.
     edited: BTreeSet<String>,
     /// By key and version.
     values: BTreeMap<(String, u64), String>,
@@ -254,9 +254,9 @@ impl History {
             self.keys.insert(key.clone());
             self.edited.insert(key);
         }
-        if let Some(Write { edit, lifetime, .. }) = call.change() {
+        if let Some(Write { edit, ttl, .. }) = call.change() {
             self.keys.insert(key.clone());
-            if *edit != Edit::Remove && (call.put().is_none() || *lifetime == Lifetime::Keep) {
+            if *edit != Edit::Remove && (call.put().is_none() || *ttl == Ttl::Keep) {
                 self.edited.insert(key.clone());
             }
         }
@@ -306,7 +306,7 @@ impl History {
         match (&call.request.op, reply) {
             (_, Answer::Found(..)) => {
                 self.add_read(call, key, call.value().map(|value| text(value)));
-                self.judge_lifetime(call, calls);
+                self.judge_ttl(call, calls);
             }
             (Op::Scan { range, order: Order::Descending, .. }, Answer::Rows { rows, next }) => {
                 let rows = Vec::from_iter(rows.iter().rev().cloned());
@@ -400,18 +400,17 @@ impl History {
         found
     }
 
-    /// The lifetime that is left fits a write of that value.
-    fn judge_lifetime(&mut self, call: &Call, calls: &[Call]) {
-        let Some((at, Answer::Found(Some(Found { millis_left, value, .. }), ReadDetail::Lifetime))) = call.answer
-        else {
+    /// The TTL that is left fits a write of that value.
+    fn judge_ttl(&mut self, call: &Call, calls: &[Call]) {
+        let Some((at, Answer::Found(Some(Found { millis_left, value, .. }), ReadDetail::Ttl))) = call.answer else {
             return;
         };
-        let fits = |write: &Call| match (write.change().map(|change| change.lifetime), millis_left) {
-            (Some(Lifetime::Millis(millis)), Some(left)) => {
+        let fits = |write: &Call| match (write.change().map(|change| change.ttl), millis_left) {
+            (Some(Ttl::Millis(millis)), Some(left)) => {
                 let passed = at.saturating_sub(write.request.at).div_ceil(NANOS_PER_MILLI) + 1;
                 (millis.saturating_sub(passed)..=millis).contains(left)
             }
-            (lifetime, left) => lifetime == Some(Lifetime::Forever) && left.is_none(),
+            (ttl, left) => ttl == Some(Ttl::Forever) && left.is_none(),
         };
         let mut writes = calls.iter().filter(|write| write.key() == call.key() && write.put() == Some(value));
         if !self.edited.contains(&text(call.key())) && !writes.any(fits) {
@@ -420,7 +419,7 @@ impl History {
         }
     }
 
-    fn write(&mut self, call: &Call, Write { when, edit, lifetime, .. }: &Write) {
+    fn write(&mut self, call: &Call, Write { when, edit, ttl, .. }: &Write) {
         let key = text(call.key());
         if call.change().is_none() {
             return self.void_write(call, *when);
@@ -446,13 +445,13 @@ impl History {
             (Edit::Append(tail), None) => (Function::Append, Value::Text(Some(text(tail)))),
             (Edit::Add(number), _) => (Function::Add, Value::Text(Some(number.to_string()))),
             (Edit::Keep, Some(old)) => (Function::Cas, Value::Pair([old.clone(), old])),
-            (Edit::Keep, None) => return self.end_lifetime(call, *lifetime),
+            (Edit::Keep, None) => return self.end_ttl(call, *ttl),
             #[allow(unreachable_patterns, reason = "a new edit needs a model only when stories send it")]
             _ => return self.contradict(call, format!("the history has no operation for {edit:?}")),
         };
         let sum = call.written().filter(|_| f == Function::Add).map(|written| written.number.to_string());
         self.add(call, key, f, argument, sum);
-        self.end_lifetime(call, *lifetime);
+        self.end_ttl(call, *ttl);
     }
 
     /// A write whose condition did not hold has read the key.
@@ -465,8 +464,8 @@ impl History {
         }
     }
 
-    fn end_lifetime(&mut self, call: &Call, lifetime: Lifetime) {
-        let Lifetime::Millis(millis) = lifetime else { return };
+    fn end_ttl(&mut self, call: &Call, ttl: Ttl) {
+        let Ttl::Millis(millis) = ttl else { return };
         let key = text(call.key());
         let (f, value) = match call.put().filter(|_| !self.edited.contains(&key)) {
             Some(value) => (Function::Cas, Value::Pair([Some(text(value)), None])),

@@ -5,8 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use matrixkv::wire::{
-    Answer, Change, DataReply, Effect, KeyUse, Lifetime, LockOwner, Op, Seen, Settlements, Take, TxnAnswer, TxnId,
-    TxnOp,
+    Answer, Change, DataReply, Effect, KeyUse, LockOwner, Op, Seen, Settlements, Take, Ttl, TxnAnswer, TxnId, TxnOp,
 };
 use matrixkv::{store::Overdue, types::StoreId};
 
@@ -73,7 +72,7 @@ impl Coordinator {
         let Some(value) = self.values.get(key) else { return };
         let change = match value.is_empty() {
             true => seen.found.as_ref().map(|_| Change::Remove),
-            false => Some(Change::Put(value.clone(), Lifetime::Forever)),
+            false => Some(Change::Put(value.clone(), Ttl::Forever)),
         };
         let effect = change.map(|change| Effect::of(seen.revision, change));
         self.effects.push((key.clone(), effect));

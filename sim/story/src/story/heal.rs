@@ -19,7 +19,7 @@ use crate::check::{Invariant, Observer, leftovers};
 /// Ticks within which each demand must be met. A store holds the view of an abandoned export for 100.
 const TICKS_MAX: u64 = 400;
 
-/// Milliseconds for which a key may stay after its lifetime.
+/// Milliseconds for which a key may stay after its TTL.
 const GRACE_MILLIS: u64 = 5000;
 
 /// Milliseconds after which a shard has forgotten the id of every write.
@@ -27,7 +27,7 @@ const FORGETTING_MILLIS: u64 = 11 * 60_000;
 
 impl Cluster {
     /// Every request gets an answer, every replica catches up without being asked for anything, and no work is left.
-    /// Then every key is read, lifetimes and write ids end, every shard takes a write, and no disk has leftovers.
+    /// Then every key is read, TTLs and write ids end, every shard takes a write, and no disk has leftovers.
     pub(super) fn heal(&mut self) {
         let observer = self.checks.as_ref().expect("`heal` needs `check`").observer.clone();
         self.end_faults();
@@ -101,17 +101,17 @@ impl Cluster {
             .or_else(|| observer.model().shards.lingering())
     }
 
-    /// Reads `key` through each store. If it has a lifetime, it is gone soon after that.
+    /// Reads `key` through each store. If it has a TTL, it is gone soon after that.
     fn read_everywhere(&mut self, key: &Bytes) {
         let read = |detail| Op::Read(Read { key: key.clone(), detail });
-        let fetch = read(ReadDetail::Lifetime);
+        let fetch = read(ReadDetail::Ttl);
         let found = self.serve(&fetch);
         self.stores().into_iter().for_each(|id| self.ask(id, read(ReadDetail::Version)));
         self.deliver(WAVES_MAX, &[]);
         let Some(Answer::Found(Some(Found { millis_left: Some(millis), .. }), _)) = found else { return };
         self.now += millis * 1_000_000;
         let end = self.now + GRACE_MILLIS * 1_000_000;
-        while !self.is_violated() && self.serve(&fetch) != Some(Answer::Found(None, ReadDetail::Lifetime)) {
+        while !self.is_violated() && self.serve(&fetch) != Some(Answer::Found(None, ReadDetail::Ttl)) {
             if self.now > end {
                 let why = format!("key {} is still there {GRACE_MILLIS} ms after its lifetime", key.escape_ascii());
                 return self.violation(Invariant::Converged, why);

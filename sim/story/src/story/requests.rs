@@ -5,8 +5,8 @@ use matrixkv::{
     store::{Input, Ticket},
     types::{Epoch, Incarnation, KeyRange, Order, ShardRoute, StoreId},
     wire::{
-        Answer, DataReply, DataRequest, Edit, HeldView, Lifetime, Op, Read, ReadDetail, Refusal, ScanDetail, Sequence,
-        When, Write, WriteDetail,
+        Answer, DataReply, DataRequest, Edit, HeldView, Op, Read, ReadDetail, Refusal, ScanDetail, Sequence, Ttl, When,
+        Write, WriteDetail,
     },
 };
 
@@ -119,22 +119,21 @@ impl Cluster {
     fn op(&self, words: &Words) -> Option<Op> {
         let key = bytes(words.get(2)?);
         let when = words.after("if").map_or(When::Always, |place| self.when(&key, words.word(place)));
-        let lifetime =
-            words.after("for").map(|place| words.optional(place).map_or(Lifetime::Forever, Lifetime::Millis));
-        let write = |edit, lifetime, detail| Write { key: key.clone(), when, edit, lifetime, id: None, detail };
+        let ttl = words.after("for").map(|place| words.optional(place).map_or(Ttl::Forever, Ttl::Millis));
+        let write = |edit, ttl, detail| Write { key: key.clone(), when, edit, ttl, id: None, detail };
         let put = || Edit::Put(bytes(words.word(3)));
         Some(match words.word(0) {
             "get" => Op::get(key),
             "read" => Op::Read(Read { key, detail: ReadDetail::Version }),
-            "fetch" => Op::Read(Read { key, detail: ReadDetail::Lifetime }),
+            "fetch" => Op::Read(Read { key, detail: ReadDetail::Ttl }),
             "set" => set(words.word(2), words.word(3)),
             "fill" => set(words.word(2), &"v".repeat(words.number(3) as usize)),
             "delete" => Op::delete(key),
-            "write" => Op::Write(write(put(), Lifetime::Forever, WriteDetail::Version)),
-            "remove" => Op::Write(write(Edit::Remove, Lifetime::Forever, WriteDetail::Version)),
+            "write" => Op::Write(write(put(), Ttl::Forever, WriteDetail::Version)),
+            "remove" => Op::Write(write(Edit::Remove, Ttl::Forever, WriteDetail::Version)),
             "once" => {
                 let edit = if words.word(3) == "remove" { Edit::Remove } else { put() };
-                let write = write(edit, lifetime.unwrap_or(Lifetime::Forever), WriteDetail::Version);
+                let write = write(edit, ttl.unwrap_or(Ttl::Forever), WriteDetail::Version);
                 let id = words.word(5);
                 Op::Write(
                     match id.split_once(':').and_then(|(session, number)| Some((session, number.parse().ok()?))) {
@@ -146,7 +145,7 @@ impl Cluster {
                     },
                 )
             }
-            "edit" => Op::Write(write(edit(words), lifetime.unwrap_or(Lifetime::Keep), WriteDetail::OldValue)),
+            "edit" => Op::Write(write(edit(words), ttl.unwrap_or(Ttl::Keep), WriteDetail::OldValue)),
             "scan" => {
                 let end = words.after("to").map_or(Vec::new(), |place| words.word(place).into());
                 let range = KeyRange { start: key.to_vec(), end };
@@ -258,7 +257,7 @@ fn set(key: &str, value: &str) -> Op {
 
 /// A page of one row.
 fn export(from: Bytes, view: Option<HeldView>) -> Op {
-    Op::Export { from, view, bytes_max: 1, wants_lifetimes: false }
+    Op::Export { from, view, bytes_max: 1, wants_ttls: false }
 }
 
 fn edit(words: &Words) -> Edit {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use matrixkv::{
     types::{Incarnation, StoreId},
     wire::{
-        Answer, Change, DataReply, Edit, Effect, KeyUse, Lifetime, LockOwner, Op, Program, Settlements, Step, Take,
+        Answer, Change, DataReply, Edit, Effect, KeyUse, LockOwner, Op, Program, Settlements, Step, Take, Ttl,
         TxnAnswer, TxnId, TxnOp,
     },
 };
@@ -48,8 +48,8 @@ pub(super) fn op(words: &Words, earlier: &[Request]) -> Op {
 /// `KEY=VALUE` writes, `KEY=` removes, and `KEY` reads.
 fn step(word: &str) -> Step {
     match word.split_once('=') {
-        Some((key, "")) => Step::Write(bytes(key), Edit::Remove, Lifetime::Forever),
-        Some((key, value)) => Step::Write(bytes(key), Edit::Put(bytes(value)), Lifetime::Forever),
+        Some((key, "")) => Step::Write(bytes(key), Edit::Remove, Ttl::Forever),
+        Some((key, value)) => Step::Write(bytes(key), Edit::Put(bytes(value)), Ttl::Forever),
         None => Step::Get(bytes(word)),
     }
 }
@@ -69,7 +69,7 @@ fn settlements<'a>(owner: &LockOwner, words: impl Iterator<Item = &'a str>, earl
         let Some((key, value)) = word.split_once('=') else { return (bytes(word), None) };
         let version = earlier.iter().find_map(|request| reserved(request, owner, key));
         let version = version.unwrap_or_else(|| panic!("the answer to a hold of {key} is missing"));
-        let change = if value.is_empty() { Change::Remove } else { Change::Put(bytes(value), Lifetime::Forever) };
+        let change = if value.is_empty() { Change::Remove } else { Change::Put(bytes(value), Ttl::Forever) };
         (bytes(key), Some(Effect::of(version, change)))
     };
     words.map(settlement).collect()

@@ -187,7 +187,7 @@ fn found(Found { value, version, millis_left }: &Found, detail: ReadDetail) -> S
     match detail {
         ReadDetail::Value => format!("read {value}"),
         ReadDetail::Version => format!("read {value} of version {version}"),
-        ReadDetail::Lifetime => {
+        ReadDetail::Ttl => {
             let left = millis_left.map_or("for ever".into(), |millis| format!("for {millis} ms"));
             format!("read {value} of version {version}, which stays {left}")
         }

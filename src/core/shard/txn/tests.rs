@@ -9,11 +9,11 @@ use crate::{
 };
 
 #[test]
-fn neither_rows_nor_watches_nor_lifetimes_keep_an_entry_in_memory() {
+fn neither_rows_nor_watches_nor_ttls_keep_an_entry_in_memory() {
     let engine = Engine::open(&MemoryDisk::default(), "/store.redb".as_ref()).unwrap();
     let shard = Shard { id: ShardId(1), range: KeyRange::all(), epoch: Epoch::FIRST, peers: Vec::new() };
     let (mut machine, mut batch) = (KvMachine::empty(shard), Batch::new(engine.view()));
-    let put = Step::Write("key".into(), Edit::Put("value".into()), Lifetime::Millis(5));
+    let put = Step::Write("key".into(), Edit::Put("value".into()), Ttl::Millis(5));
     let entry = Bytes::from(encode(&TxnOp::Run(Program { then: vec![put], ..Program::default() }, None)));
     let sharing = Sharing::of(&entry);
     let op = decode(&entry).unwrap();

@@ -105,7 +105,7 @@ impl Store {
         planted!(ManyFirstLeaders, let was_proposed_here = was_proposed_here || leads);
         let first_leader =
             if was_proposed_here { Some(FirstLeader::Inherit) } else { leads.then_some(FirstLeader::Campaign) };
-        self.features.lifetimes.split_clock(left_id, shard.id);
+        self.features.ttls.split_clock(left_id, shard.id);
         self.features.histories.split((left_id, &kept), Some((shard.id, &shard.range)));
         self.create_with_data(shard, first_leader);
         Ok(())
@@ -126,7 +126,7 @@ impl Store {
             if budget.is_over() {
                 break;
             }
-            let time = self.features.lifetimes.time_for_followers(shard, &self.replicas, self.now);
+            let time = self.features.ttls.time_for_followers(shard, &self.replicas, self.now);
             let end = self.replicas.descriptor(shard).map_or(&[][..], |shard| &shard.range.end);
             let advance = || self.features.merges.advance(shard, time, view, &mut budget, &mut context!(self));
             match self.readers.try_slice(Slice::Merges, (view, end, Frozen::BYTES_MAX), advance) {
@@ -203,7 +203,7 @@ impl Store {
         let (replica, leads) = (group.replica(), group.leads());
         self.keys.hold(left.id, &left.range);
         self.features.histories.merge(left.id, &right.range.start, revision);
-        self.features.lifetimes.walk_from(left.id, &right.range.start, &context!(self));
+        self.features.ttls.walk_from(left.id, &right.range.start, &context!(self));
         self.features.activity.keep_idle(left.id);
         self.out.facts.push(Fact::Merged { replica, left, right, leads });
     }

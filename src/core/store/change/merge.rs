@@ -195,7 +195,7 @@ impl Merges {
         if !machine.is_frozen() {
             return Ok(Advanced::Freeze { epoch_version: version, sums: machine.sums() });
         }
-        // Lifetimes go on while the shard is frozen.
+        // TTLs go on while the shard is frozen.
         let time = machine.time().max(time);
         let right = Frozen { machine: machine.clone().at(time).pack_sessions(view)?.row().into(), rows };
         if KvMachine::of_frozen(&right).is_none() {

@@ -143,7 +143,7 @@ impl Store {
                 return Ok(());
             }
         }
-        self.features.lifetimes.open_clock(shard, &self.replicas, self.now);
+        self.features.ttls.open_clock(shard, &self.replicas, self.now);
         self.touch(shard);
         Ok(())
     }

@@ -137,10 +137,10 @@ impl Store {
         if self.features.cuts.is_view_due(&self.replicas) {
             // A full disk takes no removal, and can still be backed up.
             let is_disk_full = self.has_no_space_for_entries();
-            let lifetimes = &self.features.lifetimes;
+            let ttls = &self.features.ttls;
             let time_of = |shard, arrived| {
-                let is_fit = is_disk_full || !lifetimes.may_show_overdue(shard, arrived, &self.replicas);
-                is_fit.then(|| lifetimes.leader_time(shard, self.now))
+                let is_fit = is_disk_full || !ttls.may_show_overdue(shard, arrived, &self.replicas);
+                is_fit.then(|| ttls.leader_time(shard, self.now))
             };
             self.features.cuts.take_view(view, time_of, &mut context!(self));
         }

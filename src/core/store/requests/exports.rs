@@ -44,7 +44,7 @@ struct Asked {
 struct Export {
     shard: ShardId,
     view: PinnedView,
-    /// The time of the shard in that view, if the pages have lifetimes.
+    /// The time of the shard in that view, if the pages have TTLs.
     time: Option<u64>,
     asked: Option<Asked>,
 }
@@ -90,8 +90,7 @@ impl Exports {
             return DataReply::Refused(Refusal::Overloaded("too many exports are under way in this store".into()));
         }
         self.begun += 1;
-        let time =
-            matches!(&reply, DataReply::Done(Answer::Exported(page)) if page.lifetimes.is_some()).then_some(time);
+        let time = matches!(&reply, DataReply::Done(Answer::Exported(page)) if page.ttls.is_some()).then_some(time);
         let export = Export { shard, view: PinnedView::new(view), time, asked: None };
         let before = self.under_way.insert(self.begun, export);
         assert!(before.is_none(), "two exports have one number");

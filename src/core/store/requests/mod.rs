@@ -187,15 +187,14 @@ impl Store {
         let proposal = Proposal { epoch_version, value_bytes_max: self.config.value_bytes_max as u64, time: 0 };
         let command = match op {
             Op::Write(write) => {
-                if let Some(due) = self.features.lifetimes.expiry_before(shard, &write, &context!(self))? {
+                if let Some(due) = self.features.ttls.expiry_before(shard, &write, &context!(self))? {
                     self.propose_removal(shard, vec![(write.key.clone(), due)]);
                 }
-                let time =
-                    if write.needs_time() { self.features.lifetimes.shard_time(shard, &context!(self)) } else { 0 };
+                let time = if write.needs_time() { self.features.ttls.shard_time(shard, &context!(self)) } else { 0 };
                 Command::Write(write, Proposal { time, ..proposal })
             }
             Op::Txn(op) => {
-                let time = self.features.lifetimes.transaction_time(shard, &op, &context!(self))?;
+                let time = self.features.ttls.transaction_time(shard, &op, &context!(self))?;
                 Command::Txn(op, Proposal { time, ..proposal })
             }
             Op::Range(_) | Op::Split { .. } => {
@@ -270,7 +269,7 @@ impl Store {
         let Some(request) = self.waiting.remove(token) else {
             let (shard, proposer) = self.tokens.take(token)?;
             match proposer {
-                Proposer::Expiry => self.features.lifetimes.outcome(shard, token, &outcome, &context!(self)),
+                Proposer::Expiry => self.features.ttls.outcome(shard, token, &outcome, &context!(self)),
                 Proposer::Split => self.features.splits.outcome(shard, token, &outcome, &mut context!(self)),
                 Proposer::Freeze => self.features.merges.outcome(shard, token, &outcome, &mut context!(self)),
                 Proposer::Sweep => self.is_sweep_due |= matches!(outcome, Outcome::Applied(_)),
@@ -289,16 +288,16 @@ impl Store {
                 let Transacted { answer, released, dues } = *transacted;
                 self.features.locks.learn_transacted(&request, &answer, released, &mut context!(self));
                 for (key, due) in dues {
-                    self.features.lifetimes.learn_due(shard, key, due, &context!(self));
+                    self.features.ttls.learn_due(shard, key, due, &context!(self));
                 }
                 answer.into()
             }
             Outcome::Applied(Reply::Written(written, due, bucket_due)) => {
                 if let Some((bucket, due)) = bucket_due.map(|boxed| *boxed) {
-                    self.features.lifetimes.learn_due(shard, bucket, due, &context!(self));
+                    self.features.ttls.learn_due(shard, bucket, due, &context!(self));
                 }
                 if let Some(due) = due {
-                    self.features.lifetimes.learn_due(shard, Bytes::copy_from_slice(op.key()), due, &context!(self));
+                    self.features.ttls.learn_due(shard, Bytes::copy_from_slice(op.key()), due, &context!(self));
                 }
                 if written.judged.is_done {
                     self.damage.note_replaced(op.key());
@@ -347,7 +346,7 @@ impl Store {
         // would panic over it as well.
         let leader_time = || self.waiting.leader_time(token);
         let is_disk_full = self.has_no_space_for_entries();
-        let times = self.features.lifetimes.read_times(request, leader_time, is_disk_full, &self.replicas, self.now);
+        let times = self.features.ttls.read_times(request, leader_time, is_disk_full, &self.replicas, self.now);
         let waited = if let Turn::Past(id) = turn { Some(*id) } else { None };
         planted!(ReadLocallyDuringInstall, keep unguarded = ShardView::new(rows.view, shard));
         planted!(ReadLocallyDuringInstall if *turn == Turn::Local, let rows = {

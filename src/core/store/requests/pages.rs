@@ -84,7 +84,7 @@ pub struct ExportPageJob {
     pub(super) shard: ShardId,
     pub(super) from: Bytes,
     pub(super) bytes_max: u32,
-    /// The time of the shard in the view, if the pages have lifetimes.
+    /// The time of the shard in the view, if the pages have TTLs.
     pub(super) time: Option<u64>,
     pub(super) view: View,
 }

@@ -46,7 +46,7 @@ impl Store {
         let command = match op {
             None => Command::Pin { epoch_version },
             Some(RangeOp::Absorb { right, .. }) => Command::Absorb {
-                time: self.features.lifetimes.absorb_time(shard, right, &context!(self))?,
+                time: self.features.ttls.absorb_time(shard, right, &context!(self))?,
                 right: Box::new(right.clone()),
             },
             Some(RangeOp::Delete(range)) => match self.deletable(shard, range) {
@@ -70,7 +70,7 @@ impl Store {
     }
 
     fn deletable(&self, shard: ShardId, range: &KeyRange) -> Deletable {
-        let unseen = self.features.lifetimes.first_key_not_walked(shard, &self.replicas);
+        let unseen = self.features.ttls.first_key_not_walked(shard, &self.replicas);
         if unseen.is_some_and(|unseen| *unseen <= *range.start) {
             return Deletable::Unknown;
         }

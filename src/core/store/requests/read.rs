@@ -19,7 +19,7 @@ use crate::{
 /// Bytes of rows in one page of a scan or an export.
 pub(in crate::store) const SCAN_BYTES_MAX: Threshold<usize> = threshold!("store-page-bytes", 4 << 20);
 
-/// The times of a shard for a read. The default is for a shard without lifetimes.
+/// The times of a shard for a read. The default is for a shard without TTLs.
 #[derive(Clone, Copy, Default)]
 pub struct Times {
     /// The leader's, at a moment during the read. A follower may lack it.
@@ -56,8 +56,8 @@ pub fn read(shard: &ShardView, op: &Op, reader: &Reader) -> Result<Result<DataRe
             shard::scan(shard, range, *order, page_limits(*rows_max, *bytes_max), since, *detail)?.map(DataReply::Done)
         }
         Op::Export { .. } if shard.time()? < times.logged_min => Err(Unread::Expired(Vec::new())),
-        Op::Export { from, bytes_max, wants_lifetimes, .. } => {
-            let page = read_page(shard, from, *bytes_max, held, wants_lifetimes.then_some(times.now.unwrap_or(0)))?;
+        Op::Export { from, bytes_max, wants_ttls, .. } => {
+            let page = read_page(shard, from, *bytes_max, held, wants_ttls.then_some(times.now.unwrap_or(0)))?;
             page.map_err(|NotOwned| Unread::NotOwned)
         }
         Op::Txn(op) => {
@@ -89,11 +89,11 @@ fn read_key(shard: &ShardView, read: &Read, reader: &Reader) -> Result<Result<Da
         Current::Locked(owner) => return Ok(Err(Unread::Locked(Box::new(Blocked(read.key.clone(), owner))))),
         Current::Expired(due) => return Ok(Err(Unread::Expired(vec![(Bytes::copy_from_slice(&read.key), due)]))),
     };
-    let expiry = found.as_ref().and_then(|found| found.expiry).filter(|_| read.detail == ReadDetail::Lifetime);
+    let expiry = found.as_ref().and_then(|found| found.expiry).filter(|_| read.detail == ReadDetail::Ttl);
     let millis_left = match (expiry, times.now) {
         (None, _) => None,
         (Some(_), None) => return Ok(Err(Unread::NoTime)),
-        // A follower may have applied a write that began this lifetime after the leader's time was taken.
+        // A follower may have applied a write that began this TTL after the leader's time was taken.
         (Some(expiry), Some(now)) => Some(expiry.saturating_sub(now.max(shard.time()?)).max(1)),
     };
     let found = found.map(|Content { version, value, .. }| {
@@ -104,7 +104,7 @@ fn read_key(shard: &ShardView, read: &Read, reader: &Reader) -> Result<Result<Da
 }
 
 /// A page of the shard's rows in `view`. If there are more, it names `held`. With the `time` that the shard had in that
-/// view, the page has the lifetimes too.
+/// view, the page has the TTLs too.
 pub fn read_page(
     shard: &ShardView,
     from: &Bytes,
@@ -112,12 +112,12 @@ pub fn read_page(
     held: HeldView,
     time: Option<u64>,
 ) -> Result<Result<DataReply, NotOwned>, EngineError> {
-    let mut lifetimes = Vec::new();
-    let on_expiry = |row, expiry: u64| lifetimes.extend(time.map(|time| (row, expiry.saturating_sub(time).max(1))));
+    let mut ttls = Vec::new();
+    let on_expiry = |row, expiry: u64| ttls.extend(time.map(|time| (row, expiry.saturating_sub(time).max(1))));
     let page = shard::export(shard, from, SCAN_BYTES_MAX.get().min(bytes_max as usize), on_expiry)?;
     Ok(page.map(|Page { rows, next, end }| {
         let next = next.filter(|next| *next != end).map(|next| (next, held));
-        DataReply::Done(Answer::Exported(Exported { rows, end, next, lifetimes: time.map(|_| lifetimes) }))
+        DataReply::Done(Answer::Exported(Exported { rows, end, next, ttls: time.map(|_| ttls) }))
     }))
 }
 

@@ -162,12 +162,12 @@ mod tests {
     use super::*;
     use crate::{
         types::{Incarnation, StoreId},
-        wire::{Edit, Lifetime, LockOwner, Program, Seen, Step, TxnId},
+        wire::{Edit, LockOwner, Program, Seen, Step, Ttl, TxnId},
     };
 
     #[test]
     fn a_program_does_not_wait_while_its_other_keys_are_locked() {
-        let put = Step::Write("key".into(), Edit::Put("value".into()), Lifetime::Millis(5));
+        let put = Step::Write("key".into(), Edit::Put("value".into()), Ttl::Millis(5));
         let program = Program { then: vec![put], ..Program::default() };
         let id = TxnId { number: 1, store: StoreId(2), incarnation: Incarnation(3) };
         let commit = |locked| TxnOp::Commit(LockOwner { id, primary: "anchor".into() }, program.clone(), locked);

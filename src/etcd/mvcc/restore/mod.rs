@@ -14,7 +14,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use matrixkv_base::{
     log,
-    wire::{Edit, Lifetime, Program, Step, Test, When},
+    wire::{Edit, Program, Step, Test, Ttl, When},
 };
 use prost::Message;
 
@@ -125,7 +125,7 @@ impl Fence<'_> {
         }
         let program = Program {
             conditions: vec![(rows::restored(), self.row.clone().map_or(Test::When(When::Absent), Test::Value))],
-            then: writes.into_iter().map(|(key, edit)| Step::Write(key, edit, Lifetime::Forever)).collect(),
+            then: writes.into_iter().map(|(key, edit)| Step::Write(key, edit, Ttl::Forever)).collect(),
             otherwise: Vec::new(),
         };
         // A full disk needs a compaction, and that needs the repair.

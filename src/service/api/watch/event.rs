@@ -13,7 +13,7 @@ const EVENT_BYTES_MAX: usize = 1 << 30;
 #[derive(Clone, Debug, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "kebab-case")]
 pub enum Event {
-    /// A key got a value or another lifetime, or the list has found it.
+    /// A key got a value or another TTL, or the list has found it.
     Put {
         /// The key.
         key: Bytes,
@@ -21,7 +21,7 @@ pub enum Event {
         value: Bytes,
         /// The version of the value.
         version: u64,
-        /// The milliseconds that it had left then, if it has a lifetime.
+        /// The milliseconds that the key had left at this event, if it has a TTL.
         ttl_ms: Option<u64>,
         /// Whether it is a row of the list.
         listed: bool,
@@ -31,7 +31,7 @@ pub enum Event {
         /// The key.
         key: Bytes,
     },
-    /// The lifetime of a key is over.
+    /// The TTL of a key is over.
     Expire {
         /// The key.
         key: Bytes,
@@ -95,7 +95,7 @@ pub struct Data<'a> {
     /// The version of that value, in decimal digits as `/txn` takes it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
-    /// The milliseconds that it had left then, if it has a lifetime.
+    /// The milliseconds that the key had left at this event, if it has a TTL.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ttl_ms: Option<u64>,
     /// True for a row of the list.

@@ -26,7 +26,7 @@ use crate::{
     probe::probe,
     router::Router,
     types::{ClusterVersion, KeyRange, Order},
-    wire::{Change, CutId, CutPage, CutReply, CutRow, CutStep, Effect, Lifetime, Request, Response},
+    wire::{Change, CutId, CutPage, CutReply, CutRow, CutStep, Effect, Request, Response, Ttl},
 };
 
 use pieces::{KnownCuts, Pieces};
@@ -298,12 +298,12 @@ fn paused_and_late(all: Vec<String>, replies: Vec<Option<CutReply>>) -> (Vec<Str
     (paused, late)
 }
 
-/// A value with the rest of its lifetime, after `change`.
+/// A value with the rest of its TTL, after `change`.
 fn changed(old: Option<(Bytes, Option<u64>)>, change: &Change) -> Option<(Bytes, Option<u64>)> {
-    let left = |lifetime: &Lifetime| lifetime.expiry(old.as_ref().and_then(|(_, left)| *left), 0);
+    let left = |ttl: &Ttl| ttl.expiry(old.as_ref().and_then(|(_, left)| *left), 0);
     match change {
-        Change::Put(value, lifetime) => Some((value.clone(), left(lifetime))),
-        Change::Keep(lifetime) => old.as_ref().map(|(value, _)| (value.clone(), left(lifetime))),
+        Change::Put(value, ttl) => Some((value.clone(), left(ttl))),
+        Change::Keep(ttl) => old.as_ref().map(|(value, _)| (value.clone(), left(ttl))),
         Change::Remove => None,
     }
 }

@@ -16,7 +16,7 @@ use crate::{
         error::ApiError,
         parse::{self, ID_BYTES_MAX, check_key_bytes, check_value_bytes},
     },
-    wire::{Edit, Lifetime, Op, Read, ReadDetail, When, Write, WriteDetail},
+    wire::{Edit, Op, Read, ReadDetail, Ttl, When, Write, WriteDetail},
 };
 
 /// Characters of the reason why a line is no part. It may quote the line.
@@ -72,9 +72,9 @@ impl Reader<'_> {
             }
         };
         check_value_bytes("", edit.bytes(), self.limits)?;
-        let lifetime = ttl.map_or(Ok(Lifetime::Forever), |Text(ttl)| parse::ttl(&ttl))?;
+        let ttl = ttl.map_or(Ok(Ttl::Forever), |Text(ttl)| parse::ttl(&ttl))?;
         let when = condition(if_match, if_none_match)?;
-        let write = Write { when, lifetime, detail: WriteDetail::Version, ..Write::plain(key, edit) };
+        let write = Write { when, ttl, detail: WriteDetail::Version, ..Write::plain(key, edit) };
         if idempotency_key.as_ref().is_some_and(|Text(name)| !(1..=ID_BYTES_MAX).contains(&name.len())) {
             return Err(bad(format!("idempotency-key: 1 to {ID_BYTES_MAX} bytes are valid")));
         }

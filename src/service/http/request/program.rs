@@ -11,7 +11,7 @@ use crate::{
         error::ApiError,
         parse::{self, check_key_bytes, check_value_bytes},
     },
-    wire::{Edit, Lifetime, Program, Step, Test, When},
+    wire::{Edit, Program, Step, Test, Ttl, When},
 };
 
 /// Characters of an error at most. It may quote the body.
@@ -61,15 +61,15 @@ fn step(entry: txn::Step, limits: &Limits) -> Result<Step, ApiError> {
     let key = key(needed("key", bytes("key", entry.key, entry.key_base64)?)?, limits)?;
     let mut given = bytes("value", entry.value, entry.value_base64)?.map(|given| value(given, limits)).transpose()?;
     let mut from = bytes("from", entry.from, entry.from_base64)?;
-    let mut ttl = entry.ttl.as_deref().map(lifetime).transpose()?;
+    let mut ttl = entry.ttl.as_deref().map(step_ttl).transpose()?;
     let mut by = entry.by;
-    let mut write = |key, edit, lifetime| Step::Write(key, edit, ttl.take().unwrap_or(lifetime));
+    let mut write = |key, edit, default| Step::Write(key, edit, ttl.take().unwrap_or(default));
     let step = match entry.op {
-        StepKind::Set => write(key, Edit::Put(needed("value", given.take())?), Lifetime::Forever),
-        StepKind::Add => write(key, Edit::Add(needed("by", by.take())?), Lifetime::Keep),
-        StepKind::Append => write(key, Edit::Append(needed("value", given.take())?), Lifetime::Keep),
+        StepKind::Set => write(key, Edit::Put(needed("value", given.take())?), Ttl::Forever),
+        StepKind::Add => write(key, Edit::Add(needed("by", by.take())?), Ttl::Keep),
+        StepKind::Append => write(key, Edit::Append(needed("value", given.take())?), Ttl::Keep),
         StepKind::Get => Step::Get(key),
-        StepKind::Delete => Step::Write(key, Edit::Remove, Lifetime::Forever),
+        StepKind::Delete => Step::Write(key, Edit::Remove, Ttl::Forever),
         StepKind::Expire => Step::Write(key, Edit::Keep, needed("ttl", ttl.take())?),
         StepKind::Copy => Step::Copy { from: self::key(needed("from", from.take())?, limits)?, to: key },
     };
@@ -108,10 +108,10 @@ fn version(digits: &str) -> Result<u64, ApiError> {
     version.ok_or_else(|| bad("version: the digits of an ETag are valid, without its quotes"))
 }
 
-fn lifetime(ttl: &str) -> Result<Lifetime, ApiError> {
+fn step_ttl(ttl: &str) -> Result<Ttl, ApiError> {
     match ttl {
-        "none" => Ok(Lifetime::Forever),
-        "keep" => Ok(Lifetime::Keep),
+        "none" => Ok(Ttl::Forever),
+        "keep" => Ok(Ttl::Keep),
         _ => parse::ttl(ttl).map_err(|error| bad(format!("{}, and so are none and keep", error.error))),
     }
 }
@@ -143,14 +143,14 @@ mod tests {
                 (a(), Test::Value(Bytes::new())),
             ],
             then: vec![
-                Step::Write(a(), Edit::Put(raw()), Lifetime::Forever),
-                Step::Write(a(), Edit::Add(-1), Lifetime::Keep),
-                Step::Write(a(), Edit::Append("v".into()), Lifetime::Millis(1000)),
-                Step::Write(a(), Edit::Keep, Lifetime::Forever),
+                Step::Write(a(), Edit::Put(raw()), Ttl::Forever),
+                Step::Write(a(), Edit::Add(-1), Ttl::Keep),
+                Step::Write(a(), Edit::Append("v".into()), Ttl::Millis(1000)),
+                Step::Write(a(), Edit::Keep, Ttl::Forever),
             ],
             otherwise: vec![
                 Step::Get(a()),
-                Step::Write(a(), Edit::Remove, Lifetime::Forever),
+                Step::Write(a(), Edit::Remove, Ttl::Forever),
                 Step::Copy { from: "b".into(), to: a() },
             ],
         };

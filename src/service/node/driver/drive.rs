@@ -206,7 +206,7 @@ impl<E: Env, M: Driven, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
             };
             let Some((mut input, length)) = next else { return false };
             (count, bytes) = (count + 1, bytes + length);
-            // Each input has a time of its own: the lifetime of a key must not begin before its request came.
+            // Each input has a time of its own: the TTL of a key must not begin before its request came.
             let clock = self.env.now();
             M::deduct_wait(&mut input, clock);
             self.machine.step(self.steady.at(clock), input);

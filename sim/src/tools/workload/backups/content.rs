@@ -1,4 +1,4 @@
-//! A restored cluster equals its backup: it has the same keys with the same values, no lifetime is longer or lost, and
+//! A restored cluster equals its backup: it has the same keys with the same values, no TTL is longer or lost, and
 //! it has the same users and settings. The files are read here without the product's reader.
 
 use std::{
@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use crate::show;
 
-/// A value, and the rest of its lifetime.
+/// A value, and the rest of its TTL.
 pub type Row = (Vec<u8>, Option<Duration>);
 
 /// Rows by key.
@@ -33,15 +33,15 @@ pub struct Content {
 impl Content {
     /// The content of an increment with these files, which builds on this backup.
     pub fn with_files(mut self, text: &str) -> Content {
-        let (mut written, mut lifetime) = (Rows::new(), None);
+        let (mut written, mut ttl) = (Rows::new(), None);
         // By first key: the milliseconds by which the TTLs of unchanged keys have become shorter.
         let mut aged: BTreeMap<Vec<u8>, i64> = BTreeMap::new();
         let bytes = |text| unescape(text).unwrap_or_default();
         for line in text.lines() {
             if let Some(json) = line.strip_prefix("# metadata ") {
                 self.metadata = serde_json::from_str(json).unwrap_or_default();
-            } else if let Some(ttl) = line.strip_prefix("# ttl ") {
-                lifetime = ttl.trim_end_matches("ms").parse().ok().map(Duration::from_millis);
+            } else if let Some(text) = line.strip_prefix("# ttl ") {
+                ttl = text.trim_end_matches("ms").parse().ok().map(Duration::from_millis);
             } else if let Some(key) = line.strip_prefix("# deleted ") {
                 self.rows.remove(&bytes(key));
             } else if let Some((start, _)) =
@@ -51,12 +51,12 @@ impl Content {
             } else if let Some((millis, key)) = line.strip_prefix("# aged ").and_then(|rest| rest.split_once("ms ")) {
                 aged.insert(bytes(key), millis.parse().unwrap_or_default());
             } else if let Some((key, value)) = line.split_once('\t').filter(|_| !line.starts_with('#')) {
-                written.insert(bytes(key), (bytes(value), lifetime.take()));
+                written.insert(bytes(key), (bytes(value), ttl.take()));
             }
         }
-        for (key, (_, lifetime)) in &mut self.rows {
+        for (key, (_, ttl)) in &mut self.rows {
             let by = aged.range(..=key.clone()).next_back().map_or(0, |(_, by)| *by);
-            *lifetime = lifetime.map(|left| Duration::from_millis((left.as_millis() as i64 - by).max(0) as u64));
+            *ttl = ttl.map(|left| Duration::from_millis((left.as_millis() as i64 - by).max(0) as u64));
         }
         self.rows.append(&mut written);
         self
@@ -101,17 +101,17 @@ impl Content {
     }
 }
 
-/// Whether `found` has each of the `wanted` rows, whose lifetimes may have run for `age` since.
+/// Whether `found` has each of the `wanted` rows, whose TTLs may have run for `age` since.
 pub fn has_rows(found: &Rows, wanted: &Rows, age: Duration) -> Result<(), String> {
-    for (key, (value, lifetime)) in wanted {
+    for (key, (value, ttl)) in wanted {
         // A node counts whole milliseconds.
-        let least = lifetime.map(|lifetime| lifetime.saturating_sub(age + Duration::from_millis(2)));
+        let least = ttl.map(|ttl| ttl.saturating_sub(age + Duration::from_millis(2)));
         match found.get(key) {
             None if least == Some(Duration::ZERO) => {}
             None => return Err(format!("lacks {}", name(key))),
             Some((other, _)) if other != value => return Err(format!("has another value of {}", name(key))),
-            Some((_, left)) if (least..=*lifetime).contains(left) => {}
-            Some((_, left)) => return Err(format!("has {} with the TTL {left:?}, not {lifetime:?}", name(key))),
+            Some((_, left)) if (least..=*ttl).contains(left) => {}
+            Some((_, left)) => return Err(format!("has {} with the TTL {left:?}, not {ttl:?}", name(key))),
         }
     }
     Ok(())

@@ -44,7 +44,7 @@ pub const BACKUP_PREFIX: &[u8] = b"\0\0backup/";
 const BACKUP_KEYS: usize = 4;
 
 /// No run sees its end, and no jump of a clock takes a tenth of it.
-const LIFETIME: Duration = Duration::from_secs(1000 * 24 * 3600);
+const TTL: Duration = Duration::from_secs(1000 * 24 * 3600);
 
 /// A backup that rests so long has lost its cut, and must begin again.
 const OUTLASTS_CUT: Duration = Duration::from_secs(12);
@@ -59,12 +59,12 @@ pub struct BackedUp {
 
 /// The key after the zeros begins a page, and is too long for a URL. As JSON the zeros are six times as long.
 fn awkward_rows() -> Rows {
-    let row = |key: &[u8], value: &[u8], lifetime| ([BACKUP_PREFIX, key].concat(), (value.to_vec(), lifetime));
+    let row = |key: &[u8], value: &[u8], ttl| ([BACKUP_PREFIX, key].concat(), (value.to_vec(), ttl));
     let rows: [_; BACKUP_KEYS] = [
-        row(b"a\t#\\\n", b"# end\r\n\t\\x\xff", Some(LIFETIME)),
+        row(b"a\t#\\\n", b"# end\r\n\t\\x\xff", Some(TTL)),
         row(b"b empty", b"", None),
         row(b"c zeros", &[0; 16 << 10], None),
-        row(&[b"d".as_slice(), &[0xff; 2100]].concat(), b"\0", Some(LIFETIME)),
+        row(&[b"d".as_slice(), &[0xff; 2100]].concat(), b"\0", Some(TTL)),
     ];
     rows.into()
 }
@@ -244,11 +244,7 @@ impl OwnKeys {
         let ones = vec![1; zeros.1.0.len()];
         let changes = match number {
             1 => vec![(empty.0, None), (zeros.0, Some((ones, None)))],
-            _ => vec![
-                (timed.0, Some(timed.1)),
-                (long.0, Some((long.1.0, None))),
-                (zeros.0, Some((ones, Some(LIFETIME)))),
-            ],
+            _ => vec![(timed.0, Some(timed.1)), (long.0, Some((long.1.0, None))), (zeros.0, Some((ones, Some(TTL))))],
         };
         for (key, row) in changes {
             if self.written.contains_key(&key) && !self.unsure.contains(&key) {
@@ -263,7 +259,7 @@ impl OwnKeys {
         let nodes: Vec<_> = (0..world.knobs().nodes).collect();
         let program = Program::with_env(env.clone(), [world.client_address(pick(rng, &nodes))]);
         let outcome = match row {
-            Some((value, Some(lifetime))) => program.set_for(key, value, *lifetime).await,
+            Some((value, Some(ttl))) => program.set_for(key, value, *ttl).await,
             Some((value, None)) => program.set(key, value).await,
             None => program.delete(key).await,
         };
@@ -297,11 +293,10 @@ fn judge(
     has_user: bool,
     began: Duration,
 ) -> Result<(), String> {
-    let may_lack_lifetimes =
+    let may_lack_ttls =
         !world.knobs().all_know(ClusterVersion::REPORTS) && backup.gaps().iter().any(|gap| gap.contains("lifetimes"));
-    let written =
-        keys.written.clone().into_iter().filter(|(_, (_, lifetime))| lifetime.is_none() || !may_lack_lifetimes);
-    has_rows(&content.rows, &written.collect(), LIFETIME / 10)?;
+    let written = keys.written.clone().into_iter().filter(|(_, (_, ttl))| ttl.is_none() || !may_lack_ttls);
+    has_rows(&content.rows, &written.collect(), TTL / 10)?;
     if keys.deleted.iter().any(|key| content.rows.contains_key(key)) {
         return Err("has a key that was deleted before it began".into());
     }

@@ -73,7 +73,7 @@ async fn demand_rows(env: &SimEnv, node: &str, wanted: &Rows, began: Instant) ->
     has_rows(&found, wanted, env.now().since(began)).map_err(|why| format!("after the restore of a prefix it {why}"))
 }
 
-/// All keys with their lifetimes. They are read as a client does, and not by an export.
+/// All keys with their TTLs. They are read as a client does, and not by an export.
 pub(super) async fn read_rows(env: &SimEnv, node: &str) -> Result<Rows, String> {
     let program = Program::with_env(env.clone(), [node]);
     let (mut rows, mut next) = (Rows::new(), Some(Default::default()));
@@ -83,9 +83,9 @@ pub(super) async fn read_rows(env: &SimEnv, node: &str) -> Result<Rows, String> 
         for (key, value) in page.rows {
             let head =
                 connection.exchange("HEAD", &key_path(&key), &[], &[]).await.map_err(|error| error.to_string())?;
-            let lifetime = head.headers().get("ttl").and_then(|ttl| parse_duration(ttl.to_str().ok()?));
-            // Its lifetime may have ended since the scan.
-            rows.extend((head.status() != 404).then(|| (key.to_vec(), (value.to_vec(), lifetime))));
+            let ttl = head.headers().get("ttl").and_then(|ttl| parse_duration(ttl.to_str().ok()?));
+            // The key's TTL may have ended since the scan.
+            rows.extend((head.status() != 404).then(|| (key.to_vec(), (value.to_vec(), ttl))));
         }
         next = page.next;
     }

@@ -77,7 +77,7 @@ async fn judge<G: Cluster>(
     let rows = before.len() / 3 + 1;
     let (keys_only, counted) =
         (pages(client, node, "keys-only", rows).await?, pages(client, node, "count-only", rows).await?);
-    // Lifetimes end, and the clients of other checks write.
+    // TTLs end, and the clients of other checks write.
     if scan(client, node).await? == before {
         client.cluster.record().count("lists of all keys", 1);
         if !alternating.iter().eq(&before) {

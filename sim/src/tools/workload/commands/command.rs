@@ -44,7 +44,7 @@ enum Shape {
     Count,
     Integer,
     Float,
-    /// The rest of the lifetime in this unit, added to the node's time if there is one.
+    /// The rest of the TTL in this unit, added to the node's time if there is one.
     Left(Duration, Option<Duration>),
 }
 
@@ -138,12 +138,12 @@ impl<G: Cluster> Lane<G> {
         pick(&mut self.rng, &[("", SECOND), ("P", MILLISECOND)])
     }
 
-    /// A lifetime, and its number of `unit`s: since 1970 where `time` is given.
+    /// A TTL, and its number of `unit`s: since 1970 where `time` is given.
     fn draw_ttl(&mut self, unit: Duration, time: Option<Duration>) -> (Ttl, String) {
         let units = |span: Duration| (span.as_millis() / unit.as_millis()) as u64;
         let Some(time) = time else {
-            let lifetime = self.draw_lifetime(unit);
-            return (Ttl::For(lifetime), units(lifetime).to_string());
+            let ttl = self.draw_ttl_length(unit);
+            return (Ttl::For(ttl), units(ttl).to_string());
         };
         if self.rng.chance(0.2) {
             return (Ttl::Over, units(time - self.draw_days()).to_string());
@@ -153,7 +153,7 @@ impl<G: Cluster> Lane<G> {
         (Ttl::Until(Duration::from_millis(millis) - time, millis), end.to_string())
     }
 
-    /// A lifetime as an option of `SET` or `GETEX`.
+    /// A TTL as an option of `SET` or `GETEX`.
     fn draw_ttl_option(&mut self, time: Option<Duration>) -> (Ttl, Vec<Bytes>) {
         let (name, unit) = pick(&mut self.rng, &[("EX", SECOND), ("PX", MILLISECOND)]);
         let (ttl, number) = self.draw_ttl(unit, time);

@@ -176,8 +176,8 @@ impl<G: Cluster> Lane<G> {
 
     fn draw_write(&mut self, key: &Key) -> Write {
         let value = self.rng.chance(0.8).then(|| self.draw_value());
-        let lifetime = (value.is_some() && self.rng.chance(0.3)).then(|| self.draw_lifetime(Duration::from_millis(1)));
-        Write { value, when: self.draw_condition(key), lifetime, id: None }
+        let ttl = (value.is_some() && self.rng.chance(0.3)).then(|| self.draw_ttl_length(Duration::from_millis(1)));
+        Write { value, when: self.draw_condition(key), ttl, id: None }
     }
 
     /// A write that may be sent any number of times.
@@ -190,9 +190,9 @@ impl<G: Cluster> Lane<G> {
         self.client.send(self.node, "DELETE", &path(key), None, &[]).await;
     }
 
-    async fn write(&mut self, slot: usize, key: &Key, Write { value, when, lifetime, id }: Write) {
-        let ttl = lifetime.map(|lifetime| format!("{}ms", lifetime.as_millis()));
-        let mut request = carry(&mut self.rng, &key.name, value.as_ref(), ttl);
+    async fn write(&mut self, slot: usize, key: &Key, Write { value, when, ttl, id }: Write) {
+        let ttl_text = ttl.map(|ttl| format!("{}ms", ttl.as_millis()));
+        let mut request = carry(&mut self.rng, &key.name, value.as_ref(), ttl_text);
         // The copies of a write have the same headers.
         request.headers.extend(condition(when, id.unwrap_or_else(|| self.rng.id())));
         request.headers.extend(id.map(|id| ("idempotency-key", format!("{id:x}"))));
@@ -203,7 +203,7 @@ impl<G: Cluster> Lane<G> {
             Some([Claim::Done(is_done)].into_iter().chain(version).collect())
         };
         let (ended, end) = self.ask(request, claims).await;
-        let ttl = lifetime.map_or(Ttl::Forever, Ttl::For);
+        let ttl = ttl.map_or(Ttl::Forever, Ttl::For);
         let action = value.map_or(Action::Remove(when), |value| Action::Put(value, when, ttl));
         self.finish(slot, &ended, id.map_or(Guard::None, Guard::Once), action, end);
     }
@@ -330,9 +330,9 @@ impl<G: Cluster> Lane<G> {
 
     /// The slot of its key, its action, and its JSON.
     fn draw_step(&mut self, keys: &Keys) -> (usize, Action, Value) {
-        let (slot, lifetime) =
-            (self.rng.below(keys.len() as u64) as usize, self.draw_lifetime(Duration::from_millis(1)));
-        let limited = (Ttl::For(lifetime), format!("{}ms", lifetime.as_millis()));
+        let (slot, duration) =
+            (self.rng.below(keys.len() as u64) as usize, self.draw_ttl_length(Duration::from_millis(1)));
+        let limited = (Ttl::For(duration), format!("{}ms", duration.as_millis()));
         let (ttl, ttl_text) = match self.rng.below(4) {
             0 => (Ttl::Forever, "none".into()),
             1 => (Ttl::Keep, "keep".into()),

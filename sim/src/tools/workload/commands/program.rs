@@ -45,11 +45,10 @@ impl<G: Cluster> Lane<G> {
                 (Action::Read, end)
             }
             3 => {
-                let lifetime = self.draw_lifetime(Duration::from_millis(1));
-                let result = client.set_for(key, &value, lifetime).await;
-                let end =
-                    self.read_result(asked, format!("set_for {shown} {lifetime:?}"), result, |()| Some(Vec::new()));
-                (Action::Put(value, When::Always, Ttl::For(lifetime)), end)
+                let ttl = self.draw_ttl_length(Duration::from_millis(1));
+                let result = client.set_for(key, &value, ttl).await;
+                let end = self.read_result(asked, format!("set_for {shown} {ttl:?}"), result, |()| Some(Vec::new()));
+                (Action::Put(value, When::Always, Ttl::For(ttl)), end)
             }
             4 | 5 => {
                 let result = match when {

@@ -19,7 +19,7 @@ pub(super) struct Write {
     /// `None` for a delete.
     pub value: Option<Bytes>,
     pub when: When,
-    pub lifetime: Option<Duration>,
+    pub ttl: Option<Duration>,
     /// The `Idempotency-Key`.
     pub id: Option<u64>,
 }

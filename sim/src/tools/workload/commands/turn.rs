@@ -19,7 +19,7 @@ use crate::{
 /// Keys that a client uses at a time.
 pub(super) const COMMAND_KEYS: usize = 2;
 
-/// The unit of lifetimes that no run sees the end of, whatever its clocks do.
+/// The unit of TTLs that no run sees the end of, whatever its clocks do.
 const DAY: Duration = Duration::from_secs(86_400);
 
 /// A key of a client.
@@ -173,8 +173,8 @@ impl<G: Cluster> Lane<G> {
         }
     }
 
-    /// A lifetime that ends within a few rounds, or days. It is a multiple of `unit`.
-    pub fn draw_lifetime(&mut self, unit: Duration) -> Duration {
+    /// A TTL that ends within a few rounds, or days. It is a multiple of `unit`.
+    pub fn draw_ttl_length(&mut self, unit: Duration) -> Duration {
         if self.rng.chance(0.5) {
             return self.draw_days();
         }

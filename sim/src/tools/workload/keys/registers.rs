@@ -177,7 +177,7 @@ fn only_reads(mix: Mix, client: usize, asked: u64) -> Option<bool> {
 /// The writes with which a client begins that only reads later.
 const FIRST_WRITES: u64 = 10;
 
-/// One scan in this many reads. One empty value in this many writes, one with a lifetime, one in several copies, and
+/// One scan in this many reads. One empty value in this many writes, one with a TTL, one in several copies, and
 /// one large one where there are large ones.
 const SELDOM: u64 = 16;
 
@@ -213,7 +213,7 @@ fn draw(knobs: &Knobs, own: Keys, rng: &mut Rng, last_was_done: Option<bool>) ->
         _ => match (rng.below(SELDOM), rng.between(1, knobs.value_bytes_max as u64) as usize) {
             (0, _) => Act::Set(0),
             (1, _) if knobs.large_value_bytes > 0 => Act::Set(knobs.large_value_bytes),
-            // The end of a lifetime is written into the history as the end of one value, which an append would change.
+            // The end of a TTL is written into the history as the end of one value, which an append would change.
             (2 | 4..8, bytes) if appends && key % 2 == 1 => Act::Append(bytes),
             (2, bytes) => Act::SetFor(bytes, rng.between(1, MILLIS_MAX)),
             (3, bytes) => Act::SetOnce(bytes),
@@ -259,7 +259,7 @@ impl<G: Cluster> Client<G> {
                 Act::SetFor(bytes, millis) => {
                     let value = self.new_value(bytes);
                     let ask = self.ask(Function::Set, &step, Some(value));
-                    self.operate(step.node, &Ask { lifetime: Some(Duration::from_millis(millis)), ..ask }).await
+                    self.operate(step.node, &Ask { ttl: Some(Duration::from_millis(millis)), ..ask }).await
                 }
                 Act::SetOnce(bytes) => {
                     let value = self.new_value(bytes);

@@ -1,6 +1,6 @@
 //! Keys that come and go, so that their shards split and merge again and again. During the *flood* the clients write
 //! values of half a shard, alone and in transactions, and delete parts of the range at the same moments. The *ebb*
-//! begins with a deletion of the whole prefix. Then one short value is written, whose lifetime outlasts the merges.
+//! begins with a deletion of the whole prefix. Then one short value is written, whose TTL outlasts the merges.
 
 use std::time::Duration;
 
@@ -97,8 +97,8 @@ impl<G: Cluster> Tide<G> {
                 range::write_all(&mut self.client, node, "/txn", json!({ "then": steps }), &writes).await
             }
             6 => {
-                let lifetime = Some(self.draw_lifetime(FLOOD));
-                self.client.operate(node, &Ask { lifetime, ..write }).await
+                let ttl = Some(self.draw_ttl(FLOOD));
+                self.client.operate(node, &Ask { ttl, ..write }).await
             }
             _ => self.client.operate(node, &write).await,
         }
@@ -109,13 +109,13 @@ impl<G: Cluster> Tide<G> {
         let keys = (0..TIDE_KEYS).map(key).collect();
         let answered = range::delete(&mut self.client, node, json!({ "prefix": PREFIX }), keys).await;
         let write = Ask::new(Function::Set, self.draw_key(), Some(self.client.new_value(0)));
-        let lifetime = Some(self.draw_lifetime(CYCLE - FLOOD));
-        self.client.operate(node, &Ask { lifetime, ..write }).await;
+        let ttl = Some(self.draw_ttl(CYCLE - FLOOD));
+        self.client.operate(node, &Ask { ttl, ..write }).await;
         answered
     }
 
     /// Between half of so many rounds and all of them.
-    fn draw_lifetime(&mut self, rounds: u32) -> Duration {
+    fn draw_ttl(&mut self, rounds: u32) -> Duration {
         let millis = (ROUND * rounds).as_millis() as u64;
         Duration::from_millis(self.rng.between(millis / 2, millis))
     }

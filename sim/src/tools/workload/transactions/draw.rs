@@ -66,16 +66,16 @@ impl<G: Cluster> Teller<G> {
         }
     }
 
-    /// Some lifetimes end while the next transaction has the twins locked.
+    /// Some TTLs end while the next transaction has the twins locked.
     pub fn draw_twin_write(&mut self) -> Vec<Step> {
         let (number, knobs) = (self.new_number(), self.client.cluster.knobs());
         let soon = (knobs.latency_max() + knobs.disk_latency.1).as_millis() as u64 * 10 + 2;
         let millis = pick(&mut self.rng, &[soon, 2 * knobs.get::<Transactions>().transaction_round.as_millis() as u64]);
-        let lifetime = Duration::from_millis(self.rng.between(1, millis));
+        let ttl = Duration::from_millis(self.rng.between(1, millis));
         match self.rng.below(5) {
             0 => Key::TWINS.map(Step::Delete).into(),
             1 | 2 => Key::TWINS.map(|key| Step::Set(key, number, None)).into(),
-            _ => Key::TWINS.map(|key| Step::Set(key, number, Some(lifetime))).into(),
+            _ => Key::TWINS.map(|key| Step::Set(key, number, Some(ttl))).into(),
         }
     }
 

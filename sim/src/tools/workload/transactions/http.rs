@@ -142,14 +142,14 @@ impl<G: Cluster> Teller<G> {
         match step {
             Step::Read(..) => json!({ "op": "get", "key": key }),
             Step::Append(_, number) => {
-                // No run sees the end of that lifetime, but the leader watches it.
+                // No run sees the end of that TTL, but the leader watches it.
                 let ttl = ["keep", "keep", "none", "1000d"][self.rng.below(4) as usize];
                 json!({ "op": "append", "key": key, "value": element(*number), "ttl": ttl })
             }
             Step::Add(_, amount) => json!({ "op": "add", "key": key, "by": amount }),
             Step::Set(_, number, None) => json!({ "op": "set", "key": key, "value": number.to_string() }),
-            Step::Set(_, number, Some(lifetime)) => {
-                let ttl = format!("{}ms", lifetime.as_millis());
+            Step::Set(_, number, Some(ttl)) => {
+                let ttl = format!("{}ms", ttl.as_millis());
                 json!({ "op": "set", "key": key, "value": number.to_string(), "ttl": ttl })
             }
             Step::Delete(_) => json!({ "op": "delete", "key": key }),

@@ -156,8 +156,8 @@ impl<G: Cluster> Teller<G> {
             Step::Append(_, number) => command(["APPEND", key, &element(*number)]),
             Step::Add(_, amount) => command(["INCRBY", key, &amount.to_string()]),
             Step::Set(_, number, None) => command(["SET", key, &number.to_string()]),
-            Step::Set(_, number, Some(lifetime)) => {
-                command(["SET", key, &number.to_string(), "PX", &lifetime.as_millis().to_string()])
+            Step::Set(_, number, Some(ttl)) => {
+                command(["SET", key, &number.to_string(), "PX", &ttl.as_millis().to_string()])
             }
             Step::Delete(_) => command(["DEL", key]),
         }

@@ -1,6 +1,6 @@
 //! The promises that take minutes. After all faults one client goes on alone for twelve minutes, which cost little in
 //! a cluster that is quiet:
-//! - a lifetime of minutes ends on time, although its quiet shard is split;
+//! - a TTL of minutes ends on time, although its quiet shard is split;
 //! - a key remembers a write with an id for ten minutes, also in a bucket;
 //! - a key that forgets such a write keeps its value.
 
@@ -10,7 +10,7 @@ use matrixkv::client::http::Answer;
 
 use crate::{client::Client, cluster::Cluster, show};
 
-/// The key whose lifetime is watched.
+/// The key whose TTL is watched.
 const LEASE: &str = "ageing/ttl";
 const ONCE: &str = "/kv/ageing/once";
 /// The key that is written once, with an id.

@@ -1,4 +1,4 @@
-//! Keys with a lifetime that no client writes again. Only their leaders remove them, so each leader must know them,
+//! Keys with a TTL that no client writes again. Only their leaders remove them, so each leader must know them,
 //! also one that got the shard by an election, a snapshot or a split. The check of linearizability finds a key that
 //! went too early.
 
@@ -15,10 +15,10 @@ use crate::{
 /// How the keys begin.
 const PREFIX: &str = Clients::Leases.prefix();
 
-/// The longest of the lifetimes that end during a run.
+/// The longest of the TTLs that end during a run.
 const SHORT_MAX: Duration = Duration::from_secs(5);
 
-/// A lifetime that no run sees the end of, whatever its clocks do.
+/// A TTL that no run sees the end of, whatever its clocks do.
 const LONG: Duration = Duration::from_secs(86_400);
 
 /// Keys that the client writes. Where a few of them fill a shard, one more shard costs more than many requests.
@@ -57,9 +57,9 @@ impl Asker for Lessee {
             return Some(Ask::new(Function::Get, self.key(rng.below(self.written)), None));
         }
         let short = Duration::from_millis(rng.between(1, SHORT_MAX.as_millis() as u64));
-        let (kind, lifetime) = if rng.chance(0.2) { ("long", LONG) } else { ("short", short) };
+        let (kind, ttl) = if rng.chance(0.2) { ("long", LONG) } else { ("short", short) };
         let write = Ask::new(Function::Set, self.key(self.written), Some(format!("{kind}-{}", self.written)));
         self.written += 1;
-        Some(Ask { lifetime: Some(lifetime), ..write })
+        Some(Ask { ttl: Some(ttl), ..write })
     }
 }

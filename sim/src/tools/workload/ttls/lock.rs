@@ -1,4 +1,4 @@
-//! The end of a lifetime, watched closely. Other clients seldom ask just after it. So in the calm cluster one client
+//! The end of a TTL, watched closely. Other clients seldom ask just after it. So in the calm cluster one client
 //! takes locks, and asks for each at the first moment at which it must be gone: through every node, with every kind of
 //! request, and after its shard got another leader, was split or was merged. A key that nobody asks for must go too.
 
@@ -27,7 +27,7 @@ const OWNER: &str = "the-owner";
 /// The requests that may find the lock: one that a follower answers, one for the leader, and a scan.
 const READS: [&str; 3] = ["/get?key=lock", PATH, "/scan?start=lock&end=lock0"];
 
-/// The lifetime of a lock whose leader changes, and its age at the change. The age exceeds what a change may cost.
+/// The TTL of a lock whose leader changes, and its age at the change. The age exceeds what a change may cost.
 const LONG: Duration = Duration::from_secs(3);
 const AGE: Duration = Duration::from_millis(2500);
 
@@ -42,19 +42,19 @@ pub async fn watch_locks<G: Cluster>(cluster: G, number: usize) -> Result<(), St
     let (rng, nodes) = (seeded_rng(cluster.knobs().seed, "locks"), cluster.nodes_up());
     let mut locker = Locker { client: Client::new(cluster, number), rng, lock: Lock::default() };
     for (turn, node) in nodes.iter().copied().enumerate() {
-        let lifetime = Duration::from_millis(locker.rng.between(1, 200));
+        let ttl = Duration::from_millis(locker.rng.between(1, 200));
         // The lock before is over, so this one must be granted.
-        locker.take(node, lifetime).await?;
+        locker.take(node, ttl).await?;
         locker.wait_for_end().await;
         locker.demand_gone(node, READS[0]).await?;
-        locker.take(node, lifetime).await?;
+        locker.take(node, ttl).await?;
         locker.wait_for_end().await;
         if let Some(path) = READS.get(1 + turn % READS.len()) {
             locker.demand_gone(node, path).await?;
         }
     }
-    let lifetime = Duration::from_millis(locker.rng.between(1, 200));
-    locker.take(nodes[0], lifetime).await?;
+    let ttl = Duration::from_millis(locker.rng.between(1, 200));
+    locker.take(nodes[0], ttl).await?;
     locker.wait_for_end().await;
     locker.demand_gone_in_cut(nodes[0]).await?;
     for change in [Change::Transfer, Change::Split, Change::Merge] {
@@ -92,7 +92,7 @@ impl Change {
 #[derive(Default)]
 struct Lock {
     granted: Duration,
-    lifetime: Duration,
+    ttl: Duration,
 }
 
 struct Locker<G: Cluster> {
@@ -104,14 +104,14 @@ struct Locker<G: Cluster> {
 
 impl<G: Cluster> Locker<G> {
     /// Takes the lock. An earlier one may be in the way only if a leader has changed meanwhile.
-    async fn take(&mut self, node: usize, lifetime: Duration) -> Result<(), String> {
+    async fn take(&mut self, node: usize, ttl: Duration) -> Result<(), String> {
         let asked = self.client.cluster.now();
-        let path = format!("{PATH}?ttl={}ms", lifetime.as_millis());
+        let path = format!("{PATH}?ttl={}ms", ttl.as_millis());
         let mut answer = self.ask(node, "PUT", &path, Some(("if-none-match", "*"))).await?;
         if answer.status == 412 && !self.is_over(asked) {
             answer = self.ask(node, "PUT", &path, None).await?;
         }
-        self.lock = Lock { granted: self.client.cluster.now(), lifetime };
+        self.lock = Lock { granted: self.client.cluster.now(), ttl };
         match answer.status {
             200 => Ok(()),
             status => Err(format!("node{node} answers {status} to PUT {path}, although the lock before is over")),
@@ -119,12 +119,12 @@ impl<G: Cluster> Locker<G> {
     }
 
     fn is_over(&self, at: Duration) -> bool {
-        self.client.timing_of(&[KEY.as_bytes()]).is_over(self.lock.granted, self.lock.lifetime, at)
+        self.client.timing_of(&[KEY.as_bytes()]).is_over(self.lock.granted, self.lock.ttl, at)
     }
 
     async fn wait_for_end(&self) {
         let cluster = &self.client.cluster;
-        cluster.sleep((self.lock.granted + self.lock.lifetime).saturating_sub(cluster.now())).await;
+        cluster.sleep((self.lock.granted + self.lock.ttl).saturating_sub(cluster.now())).await;
         while !self.is_over(cluster.now()) {
             cluster.sleep(STEP).await;
         }
@@ -148,8 +148,8 @@ impl<G: Cluster> Locker<G> {
     async fn demand_gone_since(&mut self, asked: Duration, node: usize, path: &str) -> Result<(), String> {
         let answer = self.ask(node, "GET", path, None).await?;
         if String::from_utf8_lossy(&answer.body).contains(OWNER) && self.is_over(asked) {
-            let (lifetime, age) = (show::time(self.lock.lifetime), show::time(asked - self.lock.granted));
-            return Err(format!("GET {path} through node{node} finds a lock with a TTL of {lifetime} after {age}"));
+            let (ttl, age) = (show::time(self.lock.ttl), show::time(asked - self.lock.granted));
+            return Err(format!("GET {path} through node{node} finds a lock with a TTL of {ttl} after {age}"));
         }
         Ok(())
     }

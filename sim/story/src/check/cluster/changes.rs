@@ -16,7 +16,7 @@ pub enum Change {
     Put(u64),
     /// A client removes its value.
     Delete,
-    /// Its lifetime ends.
+    /// The key's TTL ends.
     Expire,
     /// A range that contains it is deleted, whether it has a value or not.
     DeleteRange,

@@ -107,17 +107,17 @@ impl ClusterModel {
         keys.find(|key| !unknown.contains(key) && !self.changes.was_recovered(key)).map(|key| show::bytes(key))
     }
 
-    /// The bounds of lifetimes as of now, if these clocks run ahead.
+    /// The bounds of TTLs as of now, if these clocks run ahead.
     pub fn timing(&self, clocks: FastClocks) -> Timing {
         self.timing_where(clocks, |_| true)
     }
 
-    /// The bounds of the lifetimes of these keys, which the changes of other shards do not delay.
+    /// The bounds of the TTLs of these keys, which the changes of other shards do not delay.
     pub fn timing_of(&self, keys: &[&[u8]], clocks: FastClocks) -> Timing {
         self.timing_where(clocks, |range| range.is_some_and(|range| keys.iter().any(|key| range.contains(key))))
     }
 
-    /// The bounds of lifetimes, with the changes of leaders whose keys count.
+    /// The bounds of TTLs, with the changes of leaders whose keys count.
     fn timing_where(&self, clocks: FastClocks, counts: impl Fn(Option<&KeyRange>) -> bool) -> Timing {
         let changes = self.clocks.stops.iter().filter(|(_, keys)| self.calm_since.is_some() && counts(keys.as_ref()));
         let leader_changes = changes.map(|(at, _)| *at).collect();

@@ -5,7 +5,7 @@ use std::{ops::RangeInclusive, time::Duration};
 use bytes::Bytes;
 use matrixkv::wire::When;
 
-/// The lifetime that a write leaves.
+/// The TTL that a write leaves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ttl {
     /// The one that the key had.
@@ -16,16 +16,16 @@ pub enum Ttl {
     For(Duration),
     /// This one, which the client has named by its end: milliseconds since 1970.
     Until(Duration, u64),
-    /// A lifetime that is over, so the key is removed.
+    /// A TTL that is over, so the key is removed.
     Over,
 }
 
-/// The condition of a new lifetime.
+/// The condition of a new TTL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TtlIf {
     /// None.
     Always,
-    /// The key has no lifetime.
+    /// The key has no TTL.
     Unlimited,
     /// The key has one.
     Limited,
@@ -56,7 +56,7 @@ pub enum Action {
     Add(i64),
     /// Adds to a number with a point.
     AddFloat(f64),
-    /// Changes the lifetime of a key that is there.
+    /// Changes the TTL of a key that is there.
     Expire(Ttl, TtlIf),
 }
 
@@ -69,9 +69,9 @@ pub enum Claim {
     Part(i64, i64, Bytes),
     /// Whether the key was there.
     Exists(bool),
-    /// The milliseconds that were left of its lifetime; `None` if it had none.
+    /// The milliseconds that were left of the key's TTL; `None` if it had none.
     Left(Option<RangeInclusive<u64>>),
-    /// The milliseconds since 1970 at which its lifetime ends, and those that are left then by the clock of the node,
+    /// The milliseconds since 1970 at which the key's TTL ends, and those that are left then by the clock of the node,
     /// unless that clock is past them.
     Ends(RangeInclusive<u64>, Option<RangeInclusive<u64>>),
     /// Whether the condition held.

@@ -1,10 +1,10 @@
-//! Linearizability, for everything that a key has: value, version, lifetime, watches and the ids of its writes.
+//! Linearizability, for everything that a key has: value, version, TTL, watches and the ids of its writes.
 //! Requests come in rounds of a few at once, and each round is judged when it ends, so a failure names the first wrong
 //! answer.
 //!
 //! The checker keeps every state that the key may have after the rounds so far. For a new round it tries each order of
 //! the calls that their times and their pipelines allow. A write without an answer may happen in any later round, and a
-//! lifetime may end between any two calls once it can be over.
+//! TTL may end between any two calls once it can be over.
 
 mod call;
 mod state;

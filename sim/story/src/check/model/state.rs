@@ -76,7 +76,7 @@ fn may_show(version: Option<&mut Version>, shown: Option<u64>) -> bool {
 }
 
 impl State {
-    /// The state after the end of the lifetime, if that can have come by `until`.
+    /// The state after the end of the TTL, if that can have come by `until`.
     pub fn expired(&self, timing: &Timing, until: Duration) -> Option<State> {
         self.expiry.filter(|expiry| timing.least_left(*expiry, until).is_zero())?;
         let mut state = State { value: None, expiry: None, ..self.clone() };
@@ -244,7 +244,7 @@ impl State {
         }
     }
 
-    /// Whether the key takes a new lifetime; `None` if it may.
+    /// Whether the key takes a new TTL; `None` if it may.
     fn takes_ttl(&self, ttl: Ttl, condition: TtlIf, moment: &Moment) -> Option<bool> {
         let Some(expiry) = self.expiry else {
             let takes = matches!(condition, TtlIf::Always | TtlIf::Unlimited | TtlIf::Shorter);
@@ -276,17 +276,17 @@ struct Moment<'a> {
 }
 
 impl Moment<'_> {
-    /// The lifetime that the call begins, as long as it has no answer.
+    /// The TTL that the call begins, as long as it has no answer.
     fn expiry(&self, ttl: Ttl) -> Expiry {
-        let (lifetime, named_end) = match ttl {
-            Ttl::For(lifetime) => (lifetime, None),
-            Ttl::Until(lifetime, end) => (lifetime, Some(end)),
+        let (duration, named_end) = match ttl {
+            Ttl::For(duration) => (duration, None),
+            Ttl::Until(duration, end) => (duration, Some(end)),
             Ttl::Keep | Ttl::Forever | Ttl::Over => (Duration::ZERO, None),
         };
-        Expiry { lifetime, asked: self.call.asked, answered: None, named_end }
+        Expiry { ttl: duration, asked: self.call.asked, answered: None, named_end }
     }
 
-    /// The least and the most that is left of a lifetime.
+    /// The least and the most that is left of a TTL.
     fn left(&self, expiry: Expiry) -> (Duration, Duration) {
         (self.timing.least_left(expiry, self.until), self.timing.most_left(expiry, self.call.asked))
     }
@@ -348,8 +348,8 @@ impl fmt::Display for State {
         let above = if self.version.is_current { "" } else { "above " };
         write!(f, "{} (version {above}{}", show::bytes(value), self.version.shown)?;
         match self.expiry {
-            Some(Expiry { lifetime, asked, .. }) => {
-                write!(f, ", TTL {} from {})", show::time(lifetime), show::time(asked))
+            Some(Expiry { ttl, asked, .. }) => {
+                write!(f, ", TTL {} from {})", show::time(ttl), show::time(asked))
             }
             None => f.write_str(")"),
         }

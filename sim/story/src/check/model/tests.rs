@@ -74,7 +74,7 @@ fn a_version_rises_also_over_a_delete() {
 }
 
 #[test]
-fn a_lifetime_ends_neither_early_nor_late() {
+fn a_ttl_ends_neither_early_nor_late() {
     let write = [call(0, 10, put("a", Ttl::For(Duration::from_secs(1))), &[])];
     assert!(!passes(&[&write, &[read(900, None)]]));
     assert!(passes(&[&write, &[read(1000, None)]]) && passes(&[&write, &[read(5000, Some("a"))]]));

@@ -1,14 +1,14 @@
-//! The bounds of lifetimes.
+//! The bounds of TTLs.
 
 use std::{ops::Range, time::Duration};
 
 /// Shards count whole milliseconds.
 const ROUNDING: Duration = Duration::from_millis(2);
 
-/// In a calm cluster no request that is sent so long after the end of a lifetime finds the key.
+/// In a calm cluster no request that is sent so long after the end of a TTL finds the key.
 const GRACE: Duration = Duration::from_millis(20);
 
-/// In a calm cluster a change of a leader is over after this time, and delays the end of a lifetime by no more.
+/// In a calm cluster a change of a leader is over after this time, and delays the end of a TTL by no more.
 const CHANGE_MAX: Duration = Duration::from_millis(500);
 
 /// The faults that make a clock run ahead: when each acts, and how far ahead it gets.
@@ -35,10 +35,10 @@ pub struct Timing {
     pub forgotten_removal: Option<Duration>,
 }
 
-/// A lifetime, which began during the call that set it.
+/// A TTL, which began during the call that set it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Expiry {
-    pub lifetime: Duration,
+    pub ttl: Duration,
     pub asked: Duration,
     pub answered: Option<Duration>,
     /// Its end in milliseconds since 1970, if the client has named that.
@@ -46,25 +46,25 @@ pub(super) struct Expiry {
 }
 
 impl Timing {
-    /// The least that is left of a lifetime up to `until`.
+    /// The least that is left of a TTL up to `until`.
     pub(super) fn least_left(&self, expiry: Expiry, until: Duration) -> Duration {
         let counted = until.saturating_sub(expiry.asked) + self.clocks.gain(expiry.asked, until);
-        expiry.lifetime.saturating_sub(counted + ROUNDING)
+        expiry.ttl.saturating_sub(counted + ROUNDING)
     }
 
     /// The most that is left from `from` on.
     pub(super) fn most_left(&self, expiry: Expiry, from: Duration) -> Duration {
-        expiry.lifetime.saturating_sub(self.surely_counted(expiry, from)) + ROUNDING
+        expiry.ttl.saturating_sub(self.surely_counted(expiry, from)) + ROUNDING
     }
 
     /// Whether the key must be gone from `from` on.
     pub(super) fn is_overdue(&self, expiry: Expiry, from: Duration) -> bool {
-        expiry.answered.is_some_and(|answered| self.is_over(answered, expiry.lifetime, from))
+        expiry.answered.is_some_and(|answered| self.is_over(answered, expiry.ttl, from))
     }
 
     /// Whether a key must be gone from `from` on, whose write was answered at `answered`.
-    pub fn is_over(&self, answered: Duration, lifetime: Duration, from: Duration) -> bool {
-        self.counted_between(answered, from) >= lifetime + GRACE
+    pub fn is_over(&self, answered: Duration, ttl: Duration, from: Duration) -> bool {
+        self.counted_between(answered, from) >= ttl + GRACE
     }
 
     /// Whether the cluster has been calm since `at`, and no shard has split or got another leader.

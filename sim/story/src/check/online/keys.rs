@@ -5,7 +5,7 @@
 //! - A version is higher than all earlier ones of its key, also after a delete and after a lost majority.
 //! - A change that keeps the version keeps the length of the value.
 //! - The time of a key's shard never goes back, and a value is removed only after its expiry.
-//! - A merge moves a key to another clock. It keeps the version, and makes no lifetime longer. A frozen shard
+//! - A merge moves a key to another clock. It keeps the version, and makes no TTL longer. A frozen shard
 //!   changes no key.
 //! - A value that a range deletion has covered is never found again, and no other one is swept.
 //! - A write with an id is applied once in ten minutes of that time.
@@ -251,8 +251,8 @@ fn judge_lock(RowChange { cause, before, after, is_locked, .. }: &RowChange) -> 
         .then(|| format!("changes a held key to {}: {cause:?}", describe(*after)))
 }
 
-/// A merge keeps a value and its lock, and leaves it no more of its lifetime than it had at its last change. The
-/// clients find a lifetime that has become shorter.
+/// A merge keeps a value and its lock, and leaves it no more of its TTL than it had at its last change. The
+/// clients find a TTL that has become shorter.
 fn judge_merge(change: &RowChange, time_before: Option<u64>, was_locked: bool) -> Option<String> {
     let RowChange { cause, time, before, after, is_locked, .. } = change;
     let earlier = time_before.filter(|_| *cause == Cause::Merge)?;
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn a_merge_moves_a_lifetime_to_another_clock() {
+    fn a_merge_moves_a_ttl_to_another_clock() {
         let right = Shard { id: ShardId(3), range: KeyRange::all(), epoch: Epoch::FIRST, peers: Vec::new() };
         let then = |change| {
             let mut keys = Rig::<Keys>::default();

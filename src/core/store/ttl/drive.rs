@@ -1,4 +1,4 @@
-//! The store's side of TTLs: it proposes the removals that [`super::Lifetimes`] finds due.
+//! The store's side of TTLs: it proposes the removals that [`super::Ttls`] finds due.
 
 use bytes::Bytes;
 
@@ -12,12 +12,12 @@ use crate::{
 
 impl Store {
     /// Goes on with the scans for TTLs, and removes expired keys.
-    pub(in crate::store) fn work_on_lifetimes(&mut self, view: &View) -> Result<(), EngineError> {
+    pub(in crate::store) fn work_on_ttls(&mut self, view: &View) -> Result<(), EngineError> {
         let mut budget = Budget::of_bytes(SLICE_BYTES.get());
-        for shard in self.features.lifetimes.walking() {
+        for shard in self.features.ttls.walking() {
             let mut locks = Vec::new();
             let end = self.replicas.descriptor(shard).map_or(&[][..], |shard| &shard.range.end);
-            let walk = || self.features.lifetimes.walk(shard, view, &mut budget, &mut locks, &context!(self));
+            let walk = || self.features.ttls.walk(shard, view, &mut budget, &mut locks, &context!(self));
             let walked = self.readers.try_slice(Slice::Walks, (view, end, SLICE_BYTES.get()), walk);
             for (key, owner) in locks {
                 self.features.locks.learn(shard, key, &owner, &mut context!(self));
@@ -25,20 +25,20 @@ impl Store {
             match walked {
                 Err(EngineError::Damaged(why)) => self.quarantine(shard, why),
                 Err(EngineError::DamagedValue(key)) => {
-                    self.features.lifetimes.pause_walk(shard, &key, self.damage.is_lost(&key));
+                    self.features.ttls.pause_walk(shard, &key, self.damage.is_lost(&key));
                 }
                 other => drop(other?),
             }
         }
-        self.features.lifetimes.mark_due(&self.dirty);
-        while let Some(shard) = self.features.lifetimes.next_due() {
+        self.features.ttls.mark_due(&self.dirty);
+        while let Some(shard) = self.features.ttls.next_due() {
             self.remove_expired_of(shard);
         }
         Ok(())
     }
 
-    pub(in crate::store) fn tick_lifetimes(&mut self) {
-        for shard in self.features.lifetimes.tick(self.now) {
+    pub(in crate::store) fn tick_ttls(&mut self) {
+        for shard in self.features.ttls.tick(self.now) {
             self.remove_expired_of(shard);
         }
     }
@@ -49,8 +49,8 @@ impl Store {
         if self.has_no_space_for_entries() {
             return;
         }
-        for shard in self.features.lifetimes.tick(self.now) {
-            if self.features.lifetimes.may_show_overdue(shard, self.now, &self.replicas)
+        for shard in self.features.ttls.tick(self.now) {
+            if self.features.ttls.may_show_overdue(shard, self.now, &self.replicas)
                 && self.replicas.group(shard).is_some_and(Group::has_applied_own_term)
                 && !self.is_merging(shard)
             {
@@ -65,7 +65,7 @@ impl Store {
             !self.has_no_space_for_entries() && !self.features.cuts.is_paused() && !self.is_merging(shard);
         let group = self.replicas.group_mut(shard).filter(|group| group.has_applied_own_term() && may_propose);
         let has_newcomer = group.map(Group::take_has_newcomer);
-        let Some(plan) = self.features.lifetimes.plan(shard, has_newcomer, &context!(self)) else { return };
+        let Some(plan) = self.features.ttls.plan(shard, has_newcomer, &context!(self)) else { return };
         if let Some(keys) = plan.removal {
             self.propose_removal(shard, keys);
         }
@@ -76,9 +76,9 @@ impl Store {
 
     /// Proposes to remove those of these keys that have expired by now. False if the proposal is refused.
     pub(in crate::store) fn propose_removal(&mut self, shard: ShardId, keys: Vec<(Bytes, u64)>) -> bool {
-        let Some(command) = self.features.lifetimes.command(shard, &keys, &context!(self)) else { return false };
+        let Some(command) = self.features.ttls.command(shard, &keys, &context!(self)) else { return false };
         let token = self.propose(shard, &command, Proposer::Expiry);
-        self.features.lifetimes.proposed(shard, token, keys);
+        self.features.ttls.proposed(shard, token, keys);
         token.is_some()
     }
 

@@ -32,7 +32,7 @@ impl Default for Known {
 }
 
 impl Known {
-    /// Whether there may be a key with a lifetime.
+    /// Whether there may be a key with a TTL.
     pub fn has_some(&self) -> bool {
         !self.by_time.is_empty() || self.lacks_some()
     }

@@ -1,5 +1,5 @@
-//! Values with a lifetime. The end of one is written into the history like a request of a client that is never
-//! answered: it replaces this very value by nothing, at some time after the lifetime. So the checker of registers finds
+//! Values with a TTL. The expiry of a value is written into the history like a request of a client that is never
+//! answered: it replaces this very value by nothing, at some time after the TTL. So the checker of registers finds
 //! a key that was removed too early.
 
 use std::time::Duration;
@@ -12,18 +12,18 @@ use crate::{
     show,
 };
 
-/// Milliseconds of the longest lifetime.
+/// Milliseconds of the longest TTL.
 pub const MILLIS_MAX: u64 = 1500;
 
-/// In a calm cluster a key may stay for so much longer than its lifetime, and a quarter of it, however many leaders
+/// In a calm cluster a key may stay for so much longer than its TTL, and a quarter of it, however many leaders
 /// change.
 const GRACE: Duration = Duration::from_secs(2);
 
-/// `ask` is sent now. If it limits a lifetime, the value may be removed from the end of that on.
+/// Notes that `ask` is sent now. If it sets a TTL, the value may be removed at any time after that TTL.
 pub fn begins(client: &mut Client<impl Cluster>, ask: &Ask) {
-    let Some(lifetime) = ask.lifetime else { return };
+    let Some(ttl) = ask.ttl else { return };
     let now = client.cluster.now();
-    let earliest = lifetime.saturating_sub(client.clocks.gain(now, now + lifetime));
+    let earliest = ttl.saturating_sub(client.clocks.gain(now, now + ttl));
     let event = Event {
         process: client.new_process(),
         event_type: EventType::Invoke,
@@ -36,11 +36,11 @@ pub fn begins(client: &mut Client<impl Cluster>, ask: &Ask) {
     client.cluster.record().event_later(event);
 }
 
-/// Notes the lifetime of a write, or judges the value of a read.
+/// Notes the TTL of a write, or judges the value of a read.
 pub fn judge(client: &Client<impl Cluster>, ask: &Ask, answered: &Observed, asked_at: Duration) {
-    match (answered, ask.lifetime, &ask.value) {
-        (Observed::Done(_), Some(lifetime), Some(value)) => {
-            client.cluster.record().note_lifetime(value, client.cluster.now(), lifetime);
+    match (answered, ask.ttl, &ask.value) {
+        (Observed::Done(_), Some(ttl), Some(value)) => {
+            client.cluster.record().note_ttl(value, client.cluster.now(), ttl);
         }
         (Observed::Done(found), None, _) if ask.f == Function::Get => {
             found.iter().for_each(|found| judge_found(client, &ask.key, found, asked_at));
@@ -54,25 +54,24 @@ fn must_be_gone(
     client: &Client<impl Cluster>,
     key: &str,
     written: Duration,
-    lifetime: Duration,
+    ttl: Duration,
     asked_at: Duration,
 ) -> bool {
     let timing = client.timing_of(&[key.as_bytes()]);
-    let grace = lifetime + lifetime / 4 + GRACE;
+    let grace = ttl + ttl / 4 + GRACE;
     let is_late =
         asked_at > written + grace && client.cluster.record().observer.model().is_calm_since(asked_at - grace);
-    is_late || timing.is_over(written, lifetime, asked_at)
+    is_late || timing.is_over(written, ttl, asked_at)
 }
 
-/// In the calm cluster of a trial a value is gone 20 ms after its lifetime, and little later if its
+/// In the calm cluster of a trial a value is gone 20 ms after its TTL, and little later if its
 /// leader changes.
 pub fn judge_found(client: &Client<impl Cluster>, key: &str, found: &str, asked_at: Duration) {
     let record = client.cluster.record();
-    let Some((written, lifetime)) = record.lifetime(found) else { return };
-    if must_be_gone(client, key, written, lifetime, asked_at) {
+    let Some((written, ttl)) = record.ttl(found) else { return };
+    if must_be_gone(client, key, written, ttl, asked_at) {
         let (key, age) = (record.observer.reporter().key(key), show::time(asked_at - written));
-        let message =
-            format!("{key} was written with a TTL of {} and is still there after {age}", show::time(lifetime));
+        let message = format!("{key} was written with a TTL of {} and is still there after {age}", show::time(ttl));
         record.violation(Invariant::Converged, client.cluster.now(), message);
     }
 }

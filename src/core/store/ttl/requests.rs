@@ -1,10 +1,10 @@
-//! No request finds a key whose lifetime is over. A replica that hid such a key could be contradicted by the next
+//! No request finds a key whose TTL is over. A replica that hid such a key could be contradicted by the next
 //! leader, whose clock lags. So the leader proposes the removal first, and the request follows it in the log.
 //!
 //! A cut or an export cannot wait for removals once its view is pinned. The leader writes its time into the log before,
 //! which binds all later leaders, and the view hides the keys that are overdue by that time.
 
-use super::{Lifetimes, clock::applied_time};
+use super::{Ttls, clock::applied_time};
 use crate::{
     invariant::invariant,
     probe::probe,
@@ -19,7 +19,7 @@ use crate::{
     wire::{Frozen, Op, TxnOp, Write, decode},
 };
 
-impl Lifetimes {
+impl Ttls {
     /// Before the proposal of `write`: a write that depends on the old value must not find one that has expired.
     /// Gives the key's expiry if its removal has to be proposed first.
     #[inline]

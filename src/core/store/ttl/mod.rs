@@ -1,4 +1,4 @@
-//! Keys with a limited lifetime. The leader of a shard proposes to remove each key when its lifetime is over. A removal
+//! Keys with a TTL. The leader of a shard proposes to remove each key when its TTL is over. A removal
 //! is an entry of the log like any write, so all replicas and readers agree on it. [`clock`] counts the time of a
 //! shard, [`followers`] brings the leader's time to a follower's reads, and [`requests`] keeps requests from finding a
 //! key that is not removed yet.
@@ -64,7 +64,7 @@ fn entry_bytes(config: &StoreConfig) -> usize {
 struct Expiries {
     /// The term of the leader.
     term: u64,
-    /// The time of the shard at the last call of [`Lifetimes::expiries`].
+    /// The time of the shard at the last call of [`Ttls::expiries`].
     time: u64,
     known: Known,
     /// How many keys may be known.
@@ -79,7 +79,7 @@ struct Expiries {
 
 impl Expiries {
     fn new(group: &Group<KvMachine>, machine: &KvMachine) -> Expiries {
-        // At time zero no key had a lifetime, if the entries of all earlier leaders are applied.
+        // At time zero no key had a TTL, if the entries of all earlier leaders are applied.
         let must_walk = machine.time() > 0 || !group.has_applied_own_term();
         probe!(Ttls, machine.time() > 0, "a new leader goes on with the time of its shard");
         Expiries {
@@ -183,9 +183,9 @@ struct Plan {
     has_overdue: bool,
 }
 
-/// The shards of this store in which a key ever had a lifetime.
+/// The shards of this store in which a key ever had a TTL.
 #[derive(Default)]
-pub(super) struct Lifetimes {
+pub(super) struct Ttls {
     clocks: BTreeMap<ShardId, Clock>,
     /// Of the shards that this store leads.
     expiries: BTreeMap<ShardId, Expiries>,
@@ -197,8 +197,8 @@ pub(super) struct Lifetimes {
     next: BTreeSet<ShardId>,
 }
 
-impl Lifetimes {
-    /// Whether a key of `shard` ever had a lifetime.
+impl Ttls {
+    /// Whether a key of `shard` ever had a TTL.
     pub fn has_clock(&self, shard: ShardId) -> bool {
         self.clocks.contains_key(&shard)
     }
@@ -379,7 +379,7 @@ impl Lifetimes {
     }
 }
 
-impl Feature for Lifetimes {
+impl Feature for Ttls {
     #[inline]
     fn has_work(&self, when: &Conditions) -> bool {
         let may_walk = |shard: &ShardId| self.expiries.get(shard).is_some_and(|expiries| !expiries.is_jammed());

@@ -1,4 +1,4 @@
-//! The time of a shard, as each of its replicas counts it. An entry that begins or ends a lifetime has the time of the
+//! The time of a shard, as each of its replicas counts it. An entry that begins or ends a TTL has the time of the
 //! leader that proposed it. A replica counts on from the arrival of the last such entry, with its own steady clock. So
 //! a new leader, and the new shard of a split, lose only the time that this entry took to arrive.
 //!
@@ -9,7 +9,7 @@
 //! A leader may lag behind a follower, so each entry with a time sets the follower's clock, also backwards. For the
 //! same reason a leader proposes no time before it has applied all entries of earlier leaders (check K).
 
-use super::Lifetimes;
+use super::Ttls;
 use crate::{
     raft::Group,
     store::{feature::Context, lifecycle::replica::Replicas},
@@ -39,7 +39,7 @@ impl Clock {
     }
 }
 
-impl Lifetimes {
+impl Ttls {
     /// The replica of `shard` was opened. After a split it has a clock already.
     pub fn open_clock(&mut self, shard: ShardId, replicas: &Replicas, now: Instant) {
         if let Some(time) = applied_time(shard, replicas) {
@@ -63,13 +63,13 @@ impl Lifetimes {
         clocks.extend(clocks.get(&left).copied().map(|clock| (right, clock)));
     }
 
-    /// The time for a proposal in `shard`. It is not zero, which stands for a shard without lifetimes.
+    /// The time for a proposal in `shard`. It is not zero, which stands for a shard without TTLs.
     pub fn shard_time(&mut self, shard: ShardId, cx: &Context) -> u64 {
         self.expiries(shard, cx).map_or(1, |(expiries, _)| expiries.time)
     }
 }
 
-/// The latest time that the replica of `shard` has applied, if a key ever had a lifetime.
+/// The latest time that the replica of `shard` has applied, if a key ever had a TTL.
 pub(super) fn applied_time(shard: ShardId, replicas: &Replicas) -> Option<u64> {
     replicas.group(shard).and_then(Group::machine).map(|machine| machine.time()).filter(|time| *time > 0)
 }

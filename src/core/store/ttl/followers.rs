@@ -1,20 +1,20 @@
-//! A follower answers a read with the lifetime that its leader would report. Its own clock of the shard lags by the
+//! A follower answers a read with the TTL that its leader would report. Its own clock of the shard lags by the
 //! delay of the last entry with a time, and by minutes after a restart, so it would promise time that the key has not.
 //!
 //! The leader writes its time into the follower's question for a read index, in a field that raft-rs ignores and sends
 //! back. That time lies within each read that waits for the index. Zero stands for none: older builds leave it so, and
-//! ignore any other. Without a time the follower leaves a key with a lifetime to the leader.
+//! ignore any other. Without a time the follower leaves a key with a TTL to the leader.
 
 use raft::eraftpb::{Message, MessageType};
 
-use super::Lifetimes;
+use super::Ttls;
 use crate::{
     raft::Group,
     store::{feature::Context, lifecycle::replica::Replicas},
     types::{Instant, ShardId},
 };
 
-impl Lifetimes {
+impl Ttls {
     /// Before the replica of `shard` takes `message`.
     #[inline]
     pub fn pass_time(&self, shard: ShardId, message: &mut Message, cx: &mut Context) {
