@@ -496,7 +496,7 @@ impl Knobs {
     /// The keys at which the first shard is cut.
     pub fn split_keys(&self) -> Vec<String> {
         let mut keys: Vec<_> = (1..self.shards).map(|shard| self.key(shard * self.keys / self.shards)).collect();
-        keys.extend(self.has_transactions().then(|| clients::TRANSACTION_BORDER.to_owned()));
+        keys.extend(self.has_transactions().then(|| clients::TRANSACTION_BOUNDARY.to_owned()));
         keys.sort();
         keys
     }

@@ -18,8 +18,8 @@ fn starts(node: &Node) -> BTreeSet<String> {
     shards(node).iter().map(|shard| shard["range"]["start"].as_str().unwrap().to_owned()).collect()
 }
 
-fn has_borders(node: &Node, borders: &[&str]) -> bool {
-    starts(node).iter().skip(1).eq(borders)
+fn has_boundaries(node: &Node, boundaries: &[&str]) -> bool {
+    starts(node).iter().skip(1).eq(boundaries)
 }
 
 #[test]
@@ -35,10 +35,10 @@ fn ctl_merges_a_small_shard_and_refuses_others() {
         let (code, _, stderr) = ctl(&node, &["merge", key, "--wait", "20"]);
         assert!(code == 1 && stderr.contains(why), "{key}: {code} {stderr}");
     }
-    assert!(has_borders(&node, &["g", "t"]) && node.writes("u", "after the refusal"));
+    assert!(has_boundaries(&node, &["g", "t"]) && node.writes("u", "after the refusal"));
 
     assert_eq!(done(&node, &["merge", "g"]), "the shards are merged at \"g\"\n");
-    assert!(has_borders(&node, &["t"]) && node.reads("a", "left") && node.reads("h", "right"));
+    assert!(has_boundaries(&node, &["t"]) && node.reads("a", "left") && node.reads("h", "right"));
     assert_eq!(done(&node, &["get", "h", "--print-version"]), version);
     assert!(node.request("GET", "/kv/h", b"").head.contains("\r\nttl: 3"));
     assert_eq!(ctl(&node, &["merge", "g"]).0, 1);
@@ -48,22 +48,22 @@ fn ctl_merges_a_small_shard_and_refuses_others() {
 }
 
 #[test]
-fn prophet_merges_emptied_shards_and_leaves_the_borders_of_an_administrator() {
+fn prophet_merges_emptied_shards_and_leaves_the_boundaries_of_an_administrator() {
     let folder = Folder::new();
     let node = single(&folder, HEARTBEATS);
     done(&node, &["split", "k3+"]);
     done(&node, &["config", "set", "shard-capacity", "1KB"]);
     (1..=6).for_each(|number| assert!(node.writes(&format!("k{number}"), &"v".repeat(600))));
-    within("each key has a shard", || has_borders(&node, &["k2", "k3", "k3+", "k5", "k6"]));
-    // This makes a border that is there an administrator's.
+    within("each key has a shard", || has_boundaries(&node, &["k2", "k3", "k3+", "k5", "k6"]));
+    // A split at an existing boundary pins it, as if an administrator had made it.
     done(&node, &["split", "k6"]);
 
     done(&node, &["delete", "--prefix", "k"]);
     assert!(node.writes("k2", "small"));
     done(&node, &["config", "set", "merge-after", "500ms"]);
-    within("the other borders are gone", || has_borders(&node, &["k3+", "k6"]));
+    within("the other borders are gone", || has_boundaries(&node, &["k3+", "k6"]));
     done(&node, &["settled", "--replicas", "1", "--calm", "2"]);
-    assert!(has_borders(&node, &["k3+", "k6"]), "{:?}", starts(&node));
+    assert!(has_boundaries(&node, &["k3+", "k6"]), "{:?}", starts(&node));
     assert_eq!(done(&node, &["scan"]), "k2\tsmall\n");
     assert!(done(&node, &["operators"]).contains("merge"));
     node.stop();
@@ -87,7 +87,7 @@ fn a_merge_right_after_a_split_or_a_deletion_is_not_refused_for_good() {
     }
     done(&node, &["config", "set", "shard-capacity", "1KB"]);
     assert!(node.writes("m", &"v".repeat(2047)));
-    within("the shard is listed", || has_borders(&node, &["m"]));
+    within("the shard is listed", || has_boundaries(&node, &["m"]));
     let explain = format!("/explain?shard={}", id(&shard_at(&node, "m")));
     within("Prophet knows the size", || node.request("GET", &explain, b"").body.contains("KiB"));
     within("it is too large", || node.request("POST", "/merge", key.as_bytes()).status == 400);
@@ -95,7 +95,7 @@ fn a_merge_right_after_a_split_or_a_deletion_is_not_refused_for_good() {
     post("/merge", key);
 }
 
-/// The backup ends at a border that is gone when it goes on.
+/// The backup ends at a boundary that is gone when the backup resumes.
 #[test]
 fn a_backup_per_shard_goes_on_after_a_merge() {
     let folder = Folder::new();

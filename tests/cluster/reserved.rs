@@ -76,8 +76,8 @@ fn no_client_sees_or_writes_it() {
     let mut node = redis::start(&folder);
     assert!(node.writes("a", "1"));
     assert_eq!(write_secret(&node).status, 200);
-    let border = json!({ "key-base64": BASE64_STANDARD.encode(secret_key()) }).to_string();
-    assert_eq!(node.request("POST", "/presplit", border.as_bytes()).status, 200);
+    let boundary = json!({ "key-base64": BASE64_STANDARD.encode(secret_key()) }).to_string();
+    assert_eq!(node.request("POST", "/presplit", boundary.as_bytes()).status, 200);
 
     let path = key_path(&secret_key());
     let scans = |query: &str, node: &Node| {

@@ -156,13 +156,13 @@ fn a_watch_over_many_shards_goes_through_splits_and_merges() {
     let node = serving(&folder, "");
     let mut stream = Stream::open(&node, "");
     let keys: Vec<_> = (10..30).map(|number| format!("k{number}")).collect();
-    let border = |route, key: &str| {
+    let boundary = |route, key: &str| {
         within(route, || node.request("POST", route, json!({ "key": key }).to_string().as_bytes()).status == 200);
     };
     // From the right, so that each shard stays at a revision of its own.
     for key in keys.iter().rev() {
         assert!(node.writes(key, "1"));
-        border("/split", key);
+        boundary("/split", key);
         assert_eq!(stream.next(), [format!("{key}=1")]);
     }
     let mut late = Stream::open(&node, "prefix=k");
@@ -173,7 +173,7 @@ fn a_watch_over_many_shards_goes_through_splits_and_merges() {
     assert_eq!(Stream::resume(&node, &late.token()).next(), ["k15=3"]);
     assert_eq!(stream.next(), ["k15=2", "k15=3"]);
     for key in &keys {
-        border("/merge", key);
+        boundary("/merge", key);
         assert!(node.writes(key, "4"));
         assert_eq!(stream.next(), [format!("{key}=4")]);
     }

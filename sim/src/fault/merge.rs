@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::{
     Breakable, Drawn, FaultType, Injected, Pause, Site,
     admin::{post, running_node, split},
-    disaster::is_border_of_witness,
+    disaster::is_boundary_of_witness,
     draw_node, draw_span,
 };
 use crate::{
@@ -25,12 +25,12 @@ use crate::{
 const AGAIN: Duration = Duration::from_millis(100);
 
 /// The first key of the shard that `number` picks among those that a node has, but for the first shard.
-async fn choose_border(cluster: &impl Cluster, number: u64) -> Option<String> {
+async fn choose_boundary(cluster: &impl Cluster, number: u64) -> Option<String> {
     let body = probe::get(cluster, running_node(cluster, number)?, "/shards?local=true").await.ok()?;
     let view: Value = serde_json::from_str(&body).ok()?;
     let starts = elements(&view["shards"]).iter().filter_map(|shard| shard["range"]["start"].as_str());
-    let borders: Vec<_> = starts.filter(|key| !key.is_empty() && !is_border_of_witness(key)).collect();
-    Some(borders[number.checked_rem(borders.len() as u64)? as usize].to_owned())
+    let boundaries: Vec<_> = starts.filter(|key| !key.is_empty() && !is_boundary_of_witness(key)).collect();
+    Some(boundaries[number.checked_rem(boundaries.len() as u64)? as usize].to_owned())
 }
 
 /// Asks for a merge of the shard that begins at `key`. Whether it was done.
@@ -81,7 +81,7 @@ impl FaultType for MergeAt {
     }
 
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
-        let Some(key) = choose_border(&site.cluster, self.group).await else { return Injected::Skipped };
+        let Some(key) = choose_boundary(&site.cluster, self.group).await else { return Injected::Skipped };
         if !merge(&site.cluster, self.group, &key).await {
             return Injected::Skipped;
         }
@@ -90,7 +90,7 @@ impl FaultType for MergeAt {
     }
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
-        let Some(key) = choose_border(&site.cluster, self.group).await else { return Injected::Skipped };
+        let Some(key) = choose_boundary(&site.cluster, self.group).await else { return Injected::Skipped };
         if merge_and_judge(site, self.group, &key).await { Injected::Yes } else { Injected::Skipped }
     }
 }
@@ -139,7 +139,7 @@ impl FaultType for MergeAndSplit {
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
-        let Some(key) = choose_border(world, self.group).await else { return Injected::Skipped };
+        let Some(key) = choose_boundary(world, self.group).await else { return Injected::Skipped };
         let until = world.now() + self.lasts() * 2;
         let pause = async {
             world.sleep(self.delay).await;

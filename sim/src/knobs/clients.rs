@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 pub const USUAL_ANSWER: Duration = Duration::from_millis(40);
 
 /// The key of the transactions at which a shard begins from the start.
-pub(super) const TRANSACTION_BORDER: &str = "txn/2";
+pub(super) const TRANSACTION_BOUNDARY: &str = "txn/2";
 
 /// A group of clients beside those of the registers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::VariantArray)]

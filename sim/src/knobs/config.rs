@@ -13,7 +13,7 @@ impl Knobs {
     }
 
     /// The keys of `[prophet.schedule]` for merges and splits by load. A build without merges does not know them.
-    fn border_keys(&self) -> String {
+    fn boundary_keys(&self) -> String {
         let (millis, load) = (self.merge_after.as_millis(), self.split_load);
         if !self.all_know(ClusterVersion::RANGES) {
             return String::new();
@@ -93,13 +93,13 @@ impl Knobs {
              [replication]\nmax-peer-down-time = {peer_down}\nshard-state-check-duration = {check}\n\
              shard-heartbeat-duration = {shard_heartbeat}\nstore-heartbeat-duration = {store_heartbeat}\n\
              [prophet]\nname = \"node{node}\"\nfounding-wait = {founding}\n{membership}{etcd}\
-             [prophet.schedule]\nmax-container-down-time = {store_down}\n{borders}\
+             [prophet.schedule]\nmax-container-down-time = {store_down}\n{boundaries}\
              [prophet.replication]\nmax-replicas = {replicas}\nlocation-labels = {names}\ninitial-split-keys = {splits}\n\
              [limits]\nrequest-deadline = {deadline}\nfile-slack-max = {slack}\ndisk-stall-max = {stall}\n\
              journal-bytes-max = {journal}\n{pause}\
              disk-reserve = {reserve}\nrequests-in-flight-max = {requests}\n{queues}{history}{scrub}",
             operations = self.operation_keys(node, place),
-            borders = self.border_keys(),
+            boundaries = self.boundary_keys(),
             history = self.history_bytes.map_or(String::new(), |bytes| format!("watch-history-bytes = {bytes}\n")),
             scrub = match self.scrub_interval {
                 Duration::ZERO => String::new(),

@@ -52,11 +52,11 @@ impl Knobs {
             knobs.store_heartbeat = RARE_HEARTBEAT;
             (knobs.peer_down_time, knobs.store_down_time) = (LONG_DOWN_TIME, LONG_DOWN_TIME);
         }
-        knobs.draw_borders(&mut rng);
+        knobs.draw_boundaries(&mut rng);
         knobs
     }
 
-    fn draw_borders(&mut self, rng: &mut Rng) {
+    fn draw_boundaries(&mut self, rng: &mut Rng) {
         if !rng.chance(SPLITTING) {
             self.shard_capacity = 64 << 20;
         } else if rng.chance(0.5) {

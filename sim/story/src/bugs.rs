@@ -345,7 +345,7 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         Bug::SplitWhileGrown | Bug::ConfirmByMajority | Bug::ConfirmAnyVersion => {
             (ANY, &[Story("no_split_until_all_members_have_merged")])
         }
-        Bug::MergePinned => (ANY, &[Prophet("idle_neighbours_are_merged_in_pairs_and_first_borders_stay")]),
+        Bug::MergePinned => (ANY, &[Prophet("idle_neighbours_are_merged_in_pairs_and_first_boundaries_stay")]),
         Bug::MergeBusy => (ANY, &[Prophet("a_busy_shard_is_split_and_not_merged_while_the_load_lasts")]),
         Bug::DropOverlapped | Bug::DropAnyVersion | Bug::ForgetDropped => {
             (ANY, &[Prophet("a_shard_is_dropped_when_a_newer_one_has_its_first_key")])

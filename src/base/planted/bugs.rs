@@ -349,7 +349,7 @@ bugs! {
     ConfirmByMajority = "confirm-by-majority",
     /// The confirmation of a merge counts for a later one.
     ConfirmAnyVersion = "confirm-any-version",
-    /// Prophet merges a border that an administrator has made.
+    /// Prophet merges shards across a boundary that an administrator has made.
     MergePinned = "merge-pinned",
     /// Prophet merges a shard that is busy.
     MergeBusy = "merge-busy",

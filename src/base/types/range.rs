@@ -105,7 +105,7 @@ impl KeyRange {
         rest
     }
 
-    /// The range cut at `keys` (ascending), left to right. Keys at or outside the borders cut nothing.
+    /// The range cut at `keys` (ascending), left to right. Keys at or outside the boundaries cut nothing.
     pub fn cut(&self, keys: &[Vec<u8>]) -> Vec<KeyRange> {
         let mut ranges = vec![self.clone()];
         for key in keys {

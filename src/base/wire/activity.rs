@@ -32,7 +32,7 @@ impl Activity {
 
 /// An order to the leader of a shard. It is void if the version of the shard's range has changed since.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BorderOrder {
+pub struct BoundaryOrder {
     /// The shard.
     pub shard: ShardId,
     /// The version that it was decided on.

@@ -41,7 +41,7 @@ mod write_id;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-pub use activity::{Activity, BorderOrder, HotKey};
+pub use activity::{Activity, BoundaryOrder, HotKey};
 pub use checkup::{Checkup, Note, StoreCheckup};
 pub use codec::{CodecError, VERSION, decode, encode, encode_into, encoded_bytes};
 pub use condition::{Condition, SlowCause, SlowStore};

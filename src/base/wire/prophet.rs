@@ -11,7 +11,7 @@ use crate::{
     },
 };
 
-use super::{Activity, BorderOrder, Health, HotKey, Knowledge, MemberInfo, Oversight, Policy, Removal, StoreInfo};
+use super::{Activity, BoundaryOrder, Health, HotKey, Knowledge, MemberInfo, Oversight, Policy, Removal, StoreInfo};
 
 /// A store's heartbeat.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -300,7 +300,7 @@ pub enum ProphetReply {
     /// To [`ProphetRequest::Knowledge`].
     Knowledge(Box<Knowledge>),
     /// To [`ProphetRequest::Activity`].
-    Borders(Vec<BorderOrder>),
+    Boundaries(Vec<BoundaryOrder>),
     /// To [`ProphetRequest::HotKeys`], the hottest first.
     HotKeys(Vec<HotKey>),
     /// To [`ProphetRequest::SlowStores`].

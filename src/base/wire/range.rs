@@ -1,4 +1,5 @@
-//! Requests that concern a range of keys, or the border between two. Since [`crate::types::ClusterVersion::RANGES`].
+//! Requests that concern a range of keys, or the boundary between two shards. Since
+//! [`crate::types::ClusterVersion::RANGES`].
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::{
     types::{Instant, KeyRange, ShardId, StoreId},
-    wire::{Activity, BorderOrder, HotKey},
+    wire::{Activity, BoundaryOrder, HotKey},
 };
 
 /// Hot keys in one answer.
@@ -26,7 +26,7 @@ pub(super) struct Traffic {
     pub hot: BTreeMap<ShardId, (u64, u32)>,
     pub hot_keys: Vec<HotKey>,
     /// The splits that wait for the next report of their leader's store.
-    pub splits: Vec<BorderOrder>,
+    pub splits: Vec<BoundaryOrder>,
 }
 
 impl Traffic {

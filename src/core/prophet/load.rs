@@ -13,7 +13,7 @@ use super::{Prophet, checker::OperatorDraft, operator::Kind, scheduler};
 use crate::{
     probe::probe,
     types::{ClusterVersion, ShardId, StoreId},
-    wire::{Activity, BorderOrder, HotKey},
+    wire::{Activity, BoundaryOrder, HotKey},
 };
 
 /// A shard is split after so many heartbeats over `split-load`.
@@ -40,7 +40,7 @@ fn middle(keys: &BTreeMap<Bytes, f64>, rate: f64) -> Option<Bytes> {
 
 impl Prophet {
     /// Takes a store's report, and gives the orders for the shards that it leads.
-    pub(super) fn hear_activity(&mut self, mut activity: Activity) -> Vec<BorderOrder> {
+    pub(super) fn hear_activity(&mut self, mut activity: Activity) -> Vec<BoundaryOrder> {
         let store = activity.store;
         let is_known = self.meta().is_some_and(|meta| meta.version() >= ClusterVersion::RANGES);
         if !is_known || !self.leader.view().stores.contains_key(&store) {
@@ -53,7 +53,7 @@ impl Prophet {
         }
         let view = self.leader.view_mut();
         let leader = |shard| view.shards.get(&shard).and_then(|heartbeat| heartbeat.route.leader);
-        let is_led = |order: &mut BorderOrder| leader(order.shard).is_some_and(|leader| leader.store == store);
+        let is_led = |order: &mut BoundaryOrder| leader(order.shard).is_some_and(|leader| leader.store == store);
         for order in view.traffic.splits.extract_if(.., is_led).collect::<Vec<_>>() {
             probe!(SplitsAndMerges, "Prophet orders a split by load");
             let rate = self.leader.view().traffic.busy.get(&order.shard).copied().unwrap_or_default();
@@ -97,7 +97,7 @@ impl Prophet {
                 per_second: *own as u64,
             }));
             let split_key = middle(&keys, rate).filter(|_| rounds >= HOT_ROUNDS && rate * stores > total * SHARE_MAX);
-            traffic.splits.extend(split_key.map(|key| BorderOrder { shard, version, split_key: Some(key) }));
+            traffic.splits.extend(split_key.map(|key| BoundaryOrder { shard, version, split_key: Some(key) }));
         }
         traffic.hot_keys.sort_by_key(|hot| std::cmp::Reverse(hot.per_second));
         if let Some((shard, draft)) = self.busy_leader_to_move().filter(|_| self.has_heard_enough()) {

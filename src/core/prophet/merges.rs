@@ -14,7 +14,7 @@ use crate::{
     probe::probe,
     threshold::{Threshold, threshold},
     types::{ClusterVersion, PeerRole, Shard, ShardId, StoreId},
-    wire::{BorderOrder, Leaderless, MergeRefusal, ProphetReply, ShardHeartbeat},
+    wire::{BoundaryOrder, Leaderless, MergeRefusal, ProphetReply, ShardHeartbeat},
 };
 
 /// Shards that take part in merges at once.
@@ -147,7 +147,7 @@ impl Prophet {
     }
 
     /// Orders the merges of some of the idle shards that `store` leads. No shard takes part in two.
-    pub(super) fn order_merges(&mut self, store: StoreId, idle: &[(ShardId, u64)]) -> Vec<BorderOrder> {
+    pub(super) fn order_merges(&mut self, store: StoreId, idle: &[(ShardId, u64)]) -> Vec<BoundaryOrder> {
         let (now, interval) = (self.now, self.shard_heartbeat_interval());
         let patience = interval * HEARTBEATS_OF_PATIENCE;
         self.leader.view_mut().merges.ordered.retain(|_, (_, since)| now.since(*since) < patience);
@@ -160,7 +160,7 @@ impl Prophet {
         for &(shard, version) in idle {
             let Some(left) = self.partner(store, shard, version, patience) else { continue };
             self.leader.view_mut().merges.ordered.extend([(left, (shard, now)), (shard, (shard, now))]);
-            orders.push(BorderOrder { shard, version, split_key: None });
+            orders.push(BoundaryOrder { shard, version, split_key: None });
             self.log_decision(format!("{shard} is merged into {left}"));
         }
         if let Some(first) = orders.first() {
@@ -174,7 +174,7 @@ impl Prophet {
         let (meta, ordered) = (self.meta()?, &self.leader.view().merges.ordered);
         let settings = meta.settings();
         let known = meta.shards().get(&shard).filter(|known| known.epoch.version == version)?;
-        // Shards that an older build has created do not know that their border is to stay.
+        // Shards that an older build has created do not know that their boundary is to stay.
         let is_initial = meta.is_initial(known, &self.config.initial_split_keys);
         planted!(MergePinned, let is_initial = false);
         if ordered.len() >= MERGING_MAX.get() || settings.merge_after.is_zero() || is_initial {

@@ -55,7 +55,7 @@ impl Prophet {
                     report_all: !self.has_heard_enough() || self.leader.get().search().is_some(),
                 }
             }
-            ProphetRequest::Activity(activity) => ProphetReply::Borders(self.hear_activity(*activity)),
+            ProphetRequest::Activity(activity) => ProphetReply::Boundaries(self.hear_activity(*activity)),
             ProphetRequest::MayMerge(key) => self.may_merge(&key),
             ProphetRequest::HotKeys => ProphetReply::HotKeys(self.leader.view().traffic.hot_keys()),
             ProphetRequest::SlowStores(condition) => self.hear_condition(condition),

@@ -50,7 +50,7 @@ pub enum Command {
         replicas: Vec<ReplicaId>,
         /// The rows left of the key when the preparation was applied.
         left: Sums,
-        /// Whether an administrator has asked for it, so that no merge removes the border by itself.
+        /// Whether an administrator has asked for the split, so that no merge removes the boundary by itself.
         is_pinned: bool,
     },
     /// Remove values of these keys whose TTL is over, and writes that are to be forgotten.
@@ -87,7 +87,7 @@ pub enum Command {
         /// This shard's time at the proposal; zero if neither has one.
         time: u64,
     },
-    /// No merge removes the border at the first key by itself.
+    /// No merge removes the boundary at the shard's first key by itself.
     Pin {
         /// The version of the shard's epoch at the proposal.
         epoch_version: u64,
@@ -146,7 +146,7 @@ pub enum Reply {
         /// The first key that stays.
         end: Bytes,
         /// Whether that is the end of the shard.
-        is_at_border: bool,
+        is_at_boundary: bool,
     },
     /// The answer to an `Absorb`.
     Range(RangeAnswer),

@@ -93,7 +93,7 @@ impl KvMachine {
         });
         self.deleted_range = Some(range);
         self.sweep_last(FIRST_SLICE, batch)?;
-        Ok(Reply::Deleted { is_at_border: end == self.shard.range.end, end })
+        Ok(Reply::Deleted { is_at_boundary: end == self.shard.range.end, end })
     }
 
     /// Sweeps a slice of the deleted rows.

@@ -55,7 +55,8 @@ impl KvMachine {
         self.tail.as_ref().is_some_and(|tail| tail.is_grown)
     }
 
-    /// Whether an administrator has made the border at its first key, so that only an administrator removes it.
+    /// Whether an administrator has made the boundary at the shard's first key. Only an administrator removes such a
+    /// boundary.
     pub fn is_pinned(&self) -> bool {
         self.tail.as_ref().is_some_and(|tail| tail.is_pinned)
     }
@@ -70,7 +71,7 @@ impl KvMachine {
         self.is_frozen() || self.is_grown() || self.has_deleted_ranges()
     }
 
-    /// This machine, with a border that an administrator has made.
+    /// Returns this machine, with its first key marked as a boundary that an administrator has made.
     pub(crate) fn pinned(mut self) -> KvMachine {
         self.tail_mut().is_pinned = true;
         self

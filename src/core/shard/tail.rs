@@ -12,7 +12,7 @@ pub(super) struct Tail {
     pub is_frozen: bool,
     /// Whether a member may not have applied the last merge yet.
     pub is_grown: bool,
-    /// Whether an administrator has made the border at its first key.
+    /// Whether an administrator has made the boundary at the shard's first key.
     pub is_pinned: bool,
     /// The last shard that is known to begin at its end; zero if there is none.
     pub next: ShardId,
@@ -34,7 +34,7 @@ impl Deleted {
 }
 
 impl Tail {
-    /// The tail of a shard that goes on with these keys, and knows nothing of its borders.
+    /// The tail of a shard that goes on with these keys, and knows nothing of its boundaries.
     pub fn for_part(&self, range: &KeyRange) -> Tail {
         Tail { deleted: self.deleted.iter().filter_map(|deleted| deleted.within(range)).collect(), ..Tail::default() }
     }

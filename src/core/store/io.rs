@@ -11,9 +11,9 @@ use crate::{
     raft::GroupConfig,
     types::{Fact, Instant, ReplicaId, ShardId, ShardRoute, StoreId},
     wire::{
-        Activity, BorderOrder, Confirmation, CutId, CutReply, CutStep, DataReply, DataRequest, DiskReply, Fate, Frozen,
-        Fullness, Leaderless, LockOwner, LongLock, MembershipAsk, Poll, Polled, RaftMessage, RangeAnswer, Removal,
-        ServedKeys, ShardHeartbeat, ShardOrder, SnapshotAck, SnapshotChunk, StoreCheckup, StoreOrders,
+        Activity, BoundaryOrder, Confirmation, CutId, CutReply, CutStep, DataReply, DataRequest, DiskReply, Fate,
+        Frozen, Fullness, Leaderless, LockOwner, LongLock, MembershipAsk, Poll, Polled, RaftMessage, RangeAnswer,
+        Removal, ServedKeys, ShardHeartbeat, ShardOrder, SnapshotAck, SnapshotChunk, StoreCheckup, StoreOrders,
     },
 };
 
@@ -114,7 +114,7 @@ pub enum Input {
     /// A question for changes of keys.
     Poll(Ticket, Box<Poll>),
     /// Prophet answered [`Send::Activity`].
-    Borders(Vec<BorderOrder>),
+    Boundaries(Vec<BoundaryOrder>),
     /// The result of [`Send::Absorb`].
     Absorbed {
         /// The frozen shard.

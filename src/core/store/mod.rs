@@ -207,7 +207,7 @@ impl Store {
         self.cluster_version = self.cluster_version.max(version);
     }
 
-    /// Whether all nodes know pinned borders.
+    /// Whether all nodes know pinned boundaries.
     fn can_pin(&self) -> bool {
         self.cluster_version >= ClusterVersion::RANGES
     }

@@ -89,7 +89,7 @@ impl Store {
                 let sources = Sources::new(&self.replicas, &self.features.histories, self.tokens.last());
                 self.features.polls.poll(ticket, *poll, &sources, &mut context!(self));
             }
-            Input::Borders(orders) => orders.into_iter().for_each(|order| self.move_border(order)),
+            Input::Boundaries(orders) => orders.into_iter().for_each(|order| self.move_boundary(order)),
             Input::Absorbed { shard, answer } => self.hear_absorbed(shard, answer.map(|answer| *answer)),
             Input::Checkup(ticket) => self.check_up(ticket),
             Input::Damage(values) => self.learn_damage(values),

@@ -149,6 +149,7 @@ pub struct DeleteRange {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
+// A shard boundary. The name of the type and its doc comment are released in the OpenAPI description.
 pub struct Border {
     /// The key.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -130,15 +130,15 @@ mod tests {
         env::{Disk, Env, real::RealEnv},
     };
 
-    /// Saves `pairs` in shards with these `borders`. Two shards in three are tried twice: as after a lost answer, or
+    /// Saves `pairs` in shards with these `boundaries`. Two shards in three are tried twice: as after a lost answer, or
     /// after an export that broke off before its last page.
-    fn save(disk: &impl Disk, folder: &Path, base: Option<&Backup>, pairs: &Pairs, borders: &BTreeSet<Vec<u8>>) {
+    fn save(disk: &impl Disk, folder: &Path, base: Option<&Backup>, pairs: &Pairs, boundaries: &BTreeSet<Vec<u8>>) {
         let place = Place::new(disk, folder);
         let _lock = lock(&place).unwrap();
         let mut backup = Backup::begun(place).unwrap();
         backup.since = base.map(|base| base.link().unwrap());
         let mut changes = base.map(Changes::new);
-        for (number, end) in borders.iter().cloned().chain([Vec::new()]).enumerate() {
+        for (number, end) in boundaries.iter().cloned().chain([Vec::new()]).enumerate() {
             let start = unescape(&backup.end).unwrap();
             let rows: Vec<_> = pairs.range(start..).filter(|(key, _)| end.is_empty() || **key < end).collect();
             let page_before = |next| Page {
@@ -183,9 +183,9 @@ mod tests {
             let all = std::env::temp_dir().join(format!("matrixkv-chain-{}", std::process::id()));
             let _ = fs::remove_dir_all(&all);
             let mut base = None;
-            for (number, (pairs, borders)) in states.iter().enumerate() {
+            for (number, (pairs, boundaries)) in states.iter().enumerate() {
                 let folder = all.join(number.to_string());
-                save(env.disk(), &folder, base.as_ref(), pairs, borders);
+                save(env.disk(), &folder, base.as_ref(), pairs, boundaries);
                 let backup = Backup::open(env.disk(), &folder).unwrap();
                 prop_assert_eq!(backup.verify(), Ok(()));
                 prop_assert_eq!(&Rows::new(&backup, &[]).batch(&[]).unwrap(), pairs);

@@ -112,8 +112,8 @@ fn split<'a, E: Env>(tool: &'a Tool<E>, keys: &'a [&'a [u8]], levels: u32) -> Bo
     async move {
         let (left, rest) = keys.split_at(keys.len() / 2);
         let Some((key, right)) = rest.split_first() else { return Vec::new() };
-        let border = Border { key: None, key_base64: Some(BASE64_STANDARD.encode(key)) };
-        let body = serde_json::to_vec(&border).expect("the types of the API are JSON");
+        let boundary = Border { key: None, key_base64: Some(BASE64_STANDARD.encode(key)) };
+        let body = serde_json::to_vec(&boundary).expect("the types of the API are JSON");
         let request = Request { method: "POST", body: &body, ..Request::get("/presplit") };
         if !tool.try_once(request).await.is_ok_and(|answer| answer.status == 200) {
             return Vec::new();

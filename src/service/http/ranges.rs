@@ -62,7 +62,7 @@ pub(super) async fn delete_range<E: Env>(Authorized(front): Authorized<E>, body:
 pub(super) async fn merge<E: Env>(front: Admin<E>, body: Body) -> Response {
     let asked = async {
         demand_version(&front, ClusterVersion::RANGES, "merges")?;
-        keys::border(read(&front, body).await?, &front.limits)
+        keys::boundary(read(&front, body).await?, &front.limits)
     };
     match asked.await {
         Err(error) => plain_error(&error),
@@ -77,7 +77,7 @@ pub(super) async fn merge<E: Env>(front: Admin<E>, body: Body) -> Response {
 pub(super) async fn presplit<E: Env>(front: Admin<E>, body: Body) -> Response {
     let asked = async {
         demand_version(&front, ClusterVersion::BULK, "splits ahead of a load")?;
-        keys::border(read(&front, body).await?, &front.limits)
+        keys::boundary(read(&front, body).await?, &front.limits)
     };
     match asked.await {
         Err(error) => plain_error(&error),

@@ -59,10 +59,10 @@ impl RouteCache {
         boundaries.filter(|boundary| range.contains(boundary)).max().unwrap_or(&range.start).clone()
     }
 
-    /// `range`, cut at all known borders.
+    /// `range`, cut at all known boundaries.
     pub(crate) fn cut(&self, range: &KeyRange) -> Vec<KeyRange> {
-        let borders = self.rivals(range).flat_map(|route| [&route.shard.range.start, &route.shard.range.end]);
-        range.cut(&borders.cloned().collect::<Vec<_>>())
+        let boundaries = self.rivals(range).flat_map(|route| [&route.shard.range.start, &route.shard.range.end]);
+        range.cut(&boundaries.cloned().collect::<Vec<_>>())
     }
 
     /// All routes, by range. Each names a leader only together with that leader's term.

@@ -47,7 +47,7 @@ impl<E: Env> Watches<E> {
         demand_readable(caller, &ranges)?;
         let mut place = Place::take(self, &subscriber)?;
         let (subscription, now, fed) = self.feeds.subscribe(ranges).await?;
-        place.count_spans(&whole, token.spans.borders().max(fed.len()))?;
+        place.count_spans(&whole, token.spans.boundaries().max(fed.len()))?;
         buggify!(E, Watches, "watch-start-late");
         // Before this node signs the token: the watcher may leave after the first event, and resume from its `id`.
         if let Some(issuer) = issuer

@@ -245,7 +245,7 @@ mod tests {
         assert_eq!(fed.hub.spans_to_poll(&KeyRange::all()), [Span { range: KeyRange::of_prefix(b"a"), revision: 0 }]);
         fed.hub.unsubscribe(&[KeyRange::of_prefix(b"a")], 2);
         assert_eq!(fed.hub.spans_to_poll(&KeyRange::all()), []);
-        assert_eq!(fed.hub.positions.borders(), 0);
+        assert_eq!(fed.hub.positions.boundaries(), 0);
     }
 
     #[test]

@@ -254,7 +254,8 @@ impl<E: Env> Watcher<E> {
         self.has_moved |= self.watches.sign(&mut self.cursor, self.ids);
         self.cursor.send_with_token(&Event::Position, mem::take(&mut self.has_moved));
         let token = &self.cursor.token;
-        self.place.count_spans(&KeyRange { start: token.start.clone(), end: token.end.clone() }, token.spans.borders())
+        self.place
+            .count_spans(&KeyRange { start: token.start.clone(), end: token.end.clone() }, token.spans.boundaries())
     }
 
     /// Waits for the memory of a page, and returns that for its long values. `None` if a keep-alive is due first.

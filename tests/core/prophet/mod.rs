@@ -1,6 +1,6 @@
 //! Prophet turned by hand: ids, registrations, heartbeats, orders, joins.
 
-mod borders;
+mod boundaries;
 mod copies;
 mod garbled;
 mod members;

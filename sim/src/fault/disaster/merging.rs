@@ -6,7 +6,7 @@ use std::time::Duration;
 use madsim::task::spawn;
 use matrixkv::types::Shard;
 
-use super::{Disaster, Loss, PATIENCE, is_border_of_witness};
+use super::{Disaster, Loss, PATIENCE, is_boundary_of_witness};
 use crate::{cluster::Cluster, fault::merge::merge};
 
 /// The interval at which a merge is looked for.
@@ -45,18 +45,19 @@ impl Disaster {
     fn ask_for_merge(&self) {
         let (world, number) = (self.world.clone(), self.world.now().as_millis() as u64);
         let starts = world.model().shards.descriptors().into_iter().map(|shard| String::from_utf8(shard.range.start));
-        let mut borders: Vec<_> =
-            starts.flatten().filter(|key| !key.is_empty() && !is_border_of_witness(key)).collect();
-        if let Some(place) = number.checked_rem(borders.len() as u64) {
-            let key = borders.swap_remove(place as usize);
+        let mut boundaries: Vec<_> =
+            starts.flatten().filter(|key| !key.is_empty() && !is_boundary_of_witness(key)).collect();
+        if let Some(place) = number.checked_rem(boundaries.len() as u64) {
+            let key = boundaries.swap_remove(place as usize);
             spawn(async move { merge(&world, number, &key).await });
         }
     }
 
     /// Most voters of the witness, if they are also most of `right` or of its left neighbour.
     fn choose_for_merge(&self, right: &Shard, pick: usize) -> Option<Vec<usize>> {
-        let (shards, border) = (self.world.model().shards.descriptors(), &right.range.start);
-        let left = shards.iter().filter(|shard| shard.range.start < *border).max_by_key(|shard| &shard.range.start)?;
+        let (shards, boundary) = (self.world.model().shards.descriptors(), &right.range.start);
+        let left =
+            shards.iter().filter(|shard| shard.range.start < *boundary).max_by_key(|shard| &shard.range.start)?;
         let loses_majority = |shard: &Shard, lost: &[usize]| {
             let voters = self.voters(shard);
             2 * voters.iter().filter(|node| lost.contains(node)).count() >= voters.len()

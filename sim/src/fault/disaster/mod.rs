@@ -594,8 +594,8 @@ pub(crate) fn witness_keys() -> KeyRange {
     KeyRange { start: BOUNDS[0].into(), end: BOUNDS[2].into() }
 }
 
-/// Whether an administrator must leave the border at `key` alone.
-pub(super) fn is_border_of_witness(key: &str) -> bool {
+/// Whether an administrator must leave the boundary at `key` alone.
+pub(super) fn is_boundary_of_witness(key: &str) -> bool {
     (BOUNDS[0]..=BOUNDS[2]).contains(&key)
 }
 

@@ -129,7 +129,7 @@ impl Mirror {
     pub async fn reshape(&self) {
         let Programs { cluster, state, .. } = &self.programs;
         let mut rng = seeded_rng(cluster.seed(), "last border of the mirror");
-        // No key lies between these borders, and Prophet never refuses to merge an empty shard for its size.
+        // No key lies between these boundaries, and Prophet never refuses to merge an empty shard for its size.
         let key = key(rng.below(KEYS));
         for (path, end) in [("/split", '+'), ("/split", ','), ("/merge", '+')] {
             if !lock(state).has_begun {
@@ -226,37 +226,37 @@ impl Programs {
         }
     }
 
-    /// Makes borders, and removes them in the order in which they were made.
+    /// Makes boundaries, and removes them in the order in which they were made.
     async fn keep_reshaping(self, until: Duration) {
         let mut rng = seeded_rng(self.cluster.seed(), "borders of the mirror");
-        let mut borders = Vec::new();
+        let mut boundaries = Vec::new();
         while self.cluster.now() < until {
             // Both may fail under faults.
-            if borders.len() < rng.between(1, 3) as usize {
-                let border = key(rng.below(KEYS));
-                borders.extend(self.reshape("/split", &border).await.ok().map(|()| border));
+            if boundaries.len() < rng.between(1, 3) as usize {
+                let boundary = key(rng.below(KEYS));
+                boundaries.extend(self.reshape("/split", &boundary).await.ok().map(|()| boundary));
             } else {
-                let _ = self.reshape("/merge", &borders.remove(0)).await;
+                let _ = self.reshape("/merge", &boundaries.remove(0)).await;
             }
             self.cluster.sleep(RESHAPE_PAUSE).await;
         }
     }
 
-    /// Succeeds too if the border is as wanted: an earlier try may have been done without an answer.
-    async fn reshape(&self, path: &str, border: &str) -> Result<(), String> {
-        let body = json!({ "key": border }).to_string();
+    /// Succeeds too if the boundary is as wanted: an earlier try may have been done without an answer.
+    async fn reshape(&self, path: &str, boundary: &str) -> Result<(), String> {
+        let body = json!({ "key": boundary }).to_string();
         match self.client.request("POST", path, None, body.as_bytes()).await {
             Ok(Answer { status: 200, .. }) => self.cluster.record().count(&format!("mirror {}s", &path[1..]), 1),
-            _ if self.has_border(border).await == Some(path == "/split") => {}
-            other => return Err(format!("gets {other:?} for {path} at {border}")),
+            _ if self.has_boundary(boundary).await == Some(path == "/split") => {}
+            other => return Err(format!("gets {other:?} for {path} at {boundary}")),
         }
         Ok(())
     }
 
-    async fn has_border(&self, border: &str) -> Option<bool> {
+    async fn has_boundary(&self, boundary: &str) -> Option<bool> {
         let answer = self.client.request("GET", "/shards", None, &[]).await.ok()?;
         let shards = serde_json::from_slice::<Shards>(&answer.body).ok()?.shards?;
-        Some(shards.iter().any(|shard| shard.range.start == border || shard.range.end == border))
+        Some(shards.iter().any(|shard| shard.range.start == boundary || shard.range.end == boundary))
     }
 
     async fn compare(&self) -> Result<(), String> {

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use matrixkv::{
     store::{Input, Ticket},
     types::{KeyRange, ShardId},
-    wire::{Answer, BorderOrder, DataReply, Frozen, Poll, RangeAnswer, RangeOp, Span},
+    wire::{Answer, BoundaryOrder, DataReply, Frozen, Poll, RangeAnswer, RangeOp, Span},
 };
 
 use super::{Cluster, commands::Words, settings::SELDOM};
@@ -26,7 +26,7 @@ pub(super) struct Offer {
     pub is_carried: bool,
 }
 
-/// A key between the letter before `start` and `start`, since the borders of stories are letters.
+/// A key between the letter before `start` and `start`, since the boundaries of stories are letters.
 pub(super) fn key_before(start: &[u8]) -> Bytes {
     start.first().map_or(Bytes::new(), |letter| vec![letter - 1, u8::MAX].into())
 }
@@ -63,8 +63,8 @@ impl Cluster {
             }
             "idle" => {
                 let shard = self.route(words.number(1), &key()).expect("the shard is missing").shard;
-                let order = BorderOrder { shard: shard.id, version: shard.epoch.version, split_key: None };
-                self.input(words.number(1), Input::Borders(vec![order]));
+                let order = BoundaryOrder { shard: shard.id, version: shard.epoch.version, split_key: None };
+                self.input(words.number(1), Input::Boundaries(vec![order]));
                 return true;
             }
             "poll" => {

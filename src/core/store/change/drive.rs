@@ -22,7 +22,7 @@ use crate::{
         tokens::Proposer,
     },
     types::{Epoch, Fact, Shard, ShardId},
-    wire::{BorderOrder, Frozen, RangeAnswer, Removal},
+    wire::{BoundaryOrder, Frozen, RangeAnswer, Removal},
 };
 
 impl Store {
@@ -220,7 +220,7 @@ impl Store {
     }
 
     /// An order has no answer: the next heartbeats show its effect.
-    pub(in crate::store) fn move_border(&mut self, BorderOrder { shard, version, split_key }: BorderOrder) {
+    pub(in crate::store) fn move_boundary(&mut self, BoundaryOrder { shard, version, split_key }: BoundaryOrder) {
         let machine = self.replicas.led_machine(shard).filter(|machine| machine.shard().epoch.version == version);
         let Some(machine) = machine.filter(|machine| !machine.is_unsettled()) else { return };
         if self.features.merges.has(shard) || self.features.splits.has(shard) {

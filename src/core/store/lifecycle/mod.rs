@@ -74,7 +74,7 @@ impl Store {
                 PendingCreation::First(shard) if !self.keys.is_free(shard.id, &shard.range) => {}
                 PendingCreation::First(shard) => {
                     let replica = shard.peer_on(self.id).expect("checked when it was ordered").replica;
-                    // The borders of a cluster's first shards are those of `initial-split-keys`.
+                    // The boundaries of a cluster's first shards are those of `initial-split-keys`.
                     let is_pinned = shard.epoch == Epoch::FIRST && !shard.range.start.is_empty();
                     let machine = match KvMachine::first(shard.clone()) {
                         machine if is_pinned && self.can_pin() => machine.pinned(),

@@ -305,7 +305,7 @@ impl Store {
                 DataReply::Done(Answer::Written(written))
             }
             Outcome::Applied(Reply::Range(answer)) => answer.into(),
-            Outcome::Applied(Reply::Deleted { end, is_at_border }) => ranges::deleted(op, end, is_at_border).into(),
+            Outcome::Applied(Reply::Deleted { end, is_at_boundary }) => ranges::deleted(op, end, is_at_boundary).into(),
             Outcome::Applied(Reply::Later(why)) => DataReply::Refused(Refusal::Overloaded(why)),
             Outcome::Applied(Reply::Done) => DataReply::Done(Answer::Written(Written::DONE)),
             Outcome::Applied(Reply::Prepared | Reply::Expired(_)) => {

@@ -32,13 +32,13 @@ enum Deletable {
 }
 
 impl Store {
-    /// Whether `shard` begins at `key`, and an administrator's split would make that border stay.
+    /// Whether `shard` begins at `key`, and an administrator's split would make that boundary stay.
     pub(super) fn may_pin(&self, shard: ShardId, key: &[u8]) -> bool {
         let machine = self.replicas.led_machine(shard).filter(|_| self.can_pin());
         machine.is_some_and(|machine| machine.shard().range.start == key && !machine.is_pinned())
     }
 
-    /// Proposes a deletion, the merge of a frozen shard, or a split at a border that exists.
+    /// Proposes a deletion, the merge of a frozen shard, or a split at a boundary that exists.
     pub(super) fn propose_range(&mut self, request: Waiting, epoch_version: u64) -> Result<(), Refused> {
         let (ticket, shard) = (request.ticket, request.shard);
         self.replicas.led_machine(shard).ok_or(Refused::NotLeader)?;
@@ -113,9 +113,9 @@ impl Store {
 }
 
 /// The answer to a deletion whose keys before `end` are deleted.
-pub(super) fn deleted(op: &Op, end: Bytes, is_at_border: bool) -> RangeAnswer {
+pub(super) fn deleted(op: &Op, end: Bytes, is_at_boundary: bool) -> RangeAnswer {
     let is_all = matches!(op, Op::Range(op) if matches!(&**op, RangeOp::Delete(range) if *range.end == *end));
-    match (is_all, is_at_border) {
+    match (is_all, is_at_boundary) {
         (true, _) => RangeAnswer::Done,
         (false, true) => RangeAnswer::Next(end),
         (false, false) => RangeAnswer::Locked(end),

@@ -10,7 +10,7 @@ use std::{
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RangeMap<V> {
     /// The keys at which the value changes.
-    borders: BTreeMap<Vec<u8>, V>,
+    boundaries: BTreeMap<Vec<u8>, V>,
 }
 
 impl<V: Copy + Default + PartialEq> RangeMap<V> {
@@ -23,47 +23,47 @@ impl<V: Copy + Default + PartialEq> RangeMap<V> {
     pub fn set(&mut self, start: &[u8], end: &[u8], value: V) {
         assert!(end.is_empty() || start < end, "the range is empty");
         let behind = (!end.is_empty()).then(|| self.get(end));
-        let inner: Vec<_> = self.inner_borders(start, end).map(|(key, _)| key.clone()).collect();
+        let inner: Vec<_> = self.inner_boundaries(start, end).map(|(key, _)| key.clone()).collect();
         for key in inner {
-            self.borders.remove(&key);
+            self.boundaries.remove(&key);
         }
-        self.set_border(start, self.last_up_to(Excluded(start)), value);
+        self.set_boundary(start, self.last_up_to(Excluded(start)), value);
         if let Some(behind) = behind {
-            self.set_border(end, value, behind);
+            self.set_boundary(end, value, behind);
         }
     }
 
     /// The parts of a range with their values, ascending. The range must not be empty.
     pub fn within<'a>(&'a self, start: &'a [u8], end: &'a [u8]) -> impl Iterator<Item = (&'a [u8], &'a [u8], V)> {
-        let mut borders = self.inner_borders(start, end);
+        let mut boundaries = self.inner_boundaries(start, end);
         let mut next = Some((start, self.get(start)));
         std::iter::from_fn(move || {
             let (from, value) = next?;
-            next = borders.next().map(|(key, value)| (key.as_slice(), *value));
+            next = boundaries.next().map(|(key, value)| (key.as_slice(), *value));
             Some((from, next.map_or(end, |(key, _)| key), value))
         })
     }
 
     /// The number of keys at which the value changes.
-    pub fn borders(&self) -> usize {
-        self.borders.len()
+    pub fn boundaries(&self) -> usize {
+        self.boundaries.len()
     }
 
-    fn inner_borders(&self, start: &[u8], end: &[u8]) -> std::collections::btree_map::Range<'_, Vec<u8>, V> {
-        self.borders.range::<[u8], _>((Excluded(start), if end.is_empty() { Unbounded } else { Excluded(end) }))
+    fn inner_boundaries(&self, start: &[u8], end: &[u8]) -> std::collections::btree_map::Range<'_, Vec<u8>, V> {
+        self.boundaries.range::<[u8], _>((Excluded(start), if end.is_empty() { Unbounded } else { Excluded(end) }))
     }
 
     fn last_up_to(&self, bound: std::ops::Bound<&[u8]>) -> V {
-        self.borders.range::<[u8], _>((Unbounded, bound)).next_back().map(|(_, value)| *value).unwrap_or_default()
+        self.boundaries.range::<[u8], _>((Unbounded, bound)).next_back().map(|(_, value)| *value).unwrap_or_default()
     }
 
-    fn set_border(&mut self, key: &[u8], before: V, value: V) {
+    fn set_boundary(&mut self, key: &[u8], before: V, value: V) {
         if before == value {
-            self.borders.remove(key);
-        } else if let Some(old) = self.borders.get_mut(key) {
+            self.boundaries.remove(key);
+        } else if let Some(old) = self.boundaries.get_mut(key) {
             *old = value;
         } else {
-            self.borders.insert(key.to_vec(), value);
+            self.boundaries.insert(key.to_vec(), value);
         }
     }
 }

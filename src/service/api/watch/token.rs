@@ -15,7 +15,7 @@ const FORMAT: u8 = 1;
 /// A token with more spans is long.
 const SHORT_SPANS_MAX: Threshold<usize> = threshold!("short-token-spans", 16);
 
-/// A token is also long if the borders inside its range have more bytes.
+/// A token is also long if the boundaries inside its range have more bytes.
 const SHORT_BYTES_MAX: Threshold<usize> = threshold!("short-token-bytes", 1024);
 
 /// The reason why a text is no token.

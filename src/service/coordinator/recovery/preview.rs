@@ -151,9 +151,9 @@ impl Held<'_> {
             return (shard.range.clone(), Vec::new());
         };
         let others = self.replicas.values().flat_map(BTreeMap::values);
-        let borders: BTreeSet<_> =
+        let boundaries: BTreeSet<_> =
             others.flat_map(|other| [other.range.start.clone(), other.range.end.clone()]).collect();
-        let parts = rest.cut(&borders.into_iter().collect::<Vec<_>>());
+        let parts = rest.cut(&boundaries.into_iter().collect::<Vec<_>>());
         (KeyRange { start: shard.range.start.clone(), end: rest.start }, parts)
     }
 

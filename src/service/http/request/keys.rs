@@ -109,7 +109,7 @@ pub fn to_delete(asked: DeleteRange, limits: &Limits) -> Result<KeyRange, ApiErr
 }
 
 /// The key of `POST /merge`.
-pub fn border(Border { key, key_base64 }: Border, limits: &Limits) -> Result<Vec<u8>, ApiError> {
+pub fn boundary(Border { key, key_base64 }: Border, limits: &Limits) -> Result<Vec<u8>, ApiError> {
     let key = field_bytes("key", key, key_base64, limits)?.ok_or_else(|| bad("the field key is missing"))?;
     check_key_bytes("", key.len(), limits)?;
     Ok(key)

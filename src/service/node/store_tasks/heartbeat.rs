@@ -45,7 +45,7 @@ const HOUSEKEEPING: Duration = Duration::from_secs(5);
 pub(super) enum Ask {
     Membership(Vec<MembershipAsk>),
     SplitIds { shard: ShardId, replicas: u32 },
-    Borders(Box<Activity>),
+    Boundaries(Box<Activity>),
 }
 
 /// Connects a store to Prophet.
@@ -310,11 +310,11 @@ impl<E: Env> HeartbeatClient<E> {
                         self.store.send(store::Input::NoMember(removal));
                     }
                 }
-                Ask::Borders(activity) => {
+                Ask::Boundaries(activity) => {
                     let answer = self.context.router.prophet().ask(ProphetRequest::Activity(activity)).await;
-                    let Ok(ProphetReply::Borders(orders)) = answer else { continue };
+                    let Ok(ProphetReply::Boundaries(orders)) = answer else { continue };
                     buggify!(E, SplitsAndMerges, "boundary-orders-late");
-                    self.store.send(store::Input::Borders(orders));
+                    self.store.send(store::Input::Boundaries(orders));
                 }
                 Ask::SplitIds { shard, replicas } => {
                     let answer = self.context.router.prophet().ask(ProphetRequest::SplitIds { shard, replicas }).await;

@@ -119,7 +119,7 @@ impl<E: Env> Outbox<E> {
                 self.store.answer(ticket.0, Response::Polled(polled));
             }
             Send::Examined { ticket, reply } => self.disk_requests.answer(ticket.0, reply),
-            Send::Activity(activity) => drop(self.asks.try_send(Ask::Borders(activity))),
+            Send::Activity(activity) => drop(self.asks.try_send(Ask::Boundaries(activity))),
             Send::Absorb { shard, start, right, only_asks } => {
                 ranges::absorb(&self.context, &self.store, shard, &start, *right, only_asks)
             }

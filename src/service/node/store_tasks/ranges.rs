@@ -40,7 +40,7 @@ pub(super) fn absorb<E: Env>(
     });
 }
 
-/// A key shortly before `key`. Few borders lie between the two.
+/// A key shortly before `key`. Few boundaries lie between the two.
 fn key_before(key: &[u8]) -> Bytes {
     match key.split_last() {
         Some((last @ 1.., first)) => [first, &[last - 1], &[u8::MAX; 8]].concat().into(),

@@ -1,6 +1,6 @@
 //! Splits and merges lose nothing, and the boundaries come to rest when the load does.
 
-mod borders;
+mod boundaries;
 mod reshape;
 mod tide;
 
@@ -60,7 +60,7 @@ impl Workload for Merges {
             reshape::reshape(&world, plan.heal_at).await;
         }
         phases.wait_for(Phase::Healed).await;
-        borders::demand_settled_borders(&world).await;
+        boundaries::demand_settled_boundaries(&world).await;
     }
 }
 

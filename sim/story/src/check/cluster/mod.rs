@@ -93,7 +93,7 @@ impl ClusterModel {
         if self.rivals.is_current_since(began) { began } else { Duration::ZERO }
     }
 
-    /// An idle shard without any row that has a left neighbour, and whose border no administrator has asked for.
+    /// An idle shard without any row that has a left neighbour, and whose boundary no administrator has asked for.
     pub fn needless_shard(&self, is_idle: impl Fn(&Shard) -> bool) -> Option<Shard> {
         let is_free = |start: &[u8]| !start.is_empty() && !self.intents.boundaries.may_be(start, true);
         let mut shards = self.shards.iter().filter(|_| self.intents.past == Past::Known);

@@ -100,7 +100,7 @@ checks! {
     synced::Synced,
     users::Users,
     pauses::Pauses,
-    borders::Borders,
+    boundaries::Boundaries,
     idle::Unfinished,
     views::Views,
     removals::Removals,

@@ -1,4 +1,4 @@
-//! Once the clients have stopped, the borders of the shards come to rest. Emptied shards are merged, no shard is
+//! Once the clients have stopped, the boundaries of the shards come to rest. Emptied shards are merged, no shard is
 //! split and merged in turn, none is frozen or left over, and Prophet counts only those that live.
 
 use std::time::Duration;
@@ -19,7 +19,7 @@ const MERGE_AFTER_MAX: Duration = Duration::from_secs(10);
 const TINY_SPLIT_LOAD: u64 = 100;
 
 /// Waits for that rest, in a run that has had merges or is to have them.
-pub(super) async fn demand_settled_borders(world: &World) {
+pub(super) async fn demand_settled_boundaries(world: &World) {
     let (knobs, observer) = (world.knobs(), &world.record().observer);
     let merge_after = merge_after(world);
     if merge_after.is_none() && observer.model().tally.merge_steps == 0 {
@@ -48,7 +48,8 @@ fn merge_after(world: &World) -> Option<Duration> {
     soon.collect::<Option<Vec<_>>>()?.into_iter().max()
 }
 
-/// Whether the keyspaces of etcd's API may stay busy without a client. A sequencer reads the end of its log each second.
+/// Whether the keyspaces of etcd's API may stay busy without a client. A sequencer reads the end of its log each
+/// second.
 fn may_keyspaces_stay_busy(world: &World) -> bool {
     let is_tiny = |load: &String| load.parse().is_ok_and(|load| (1..=TINY_SPLIT_LOAD).contains(&load));
     world.model().intents.settings.values("split-load", world.now()).any(is_tiny)

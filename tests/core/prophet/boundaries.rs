@@ -4,7 +4,7 @@ use bytes::Bytes;
 use matrixkv::{
     planted::{CAN_PLANT, plant},
     types::{Epoch, KeyRange, ShardId},
-    wire::{Activity, BorderOrder, Leaderless, Recovery},
+    wire::{Activity, BoundaryOrder, Leaderless, Recovery},
 };
 use matrixkv_story::bugs::{Finder, finders};
 
@@ -66,7 +66,7 @@ impl Cluster {
     }
 
     /// The first store reports these idle shards, and 4,000 requests a second for these keys.
-    fn activity(&mut self, idle: &[usize], keys: &[&str]) -> Vec<BorderOrder> {
+    fn activity(&mut self, idle: &[usize], keys: &[&str]) -> Vec<BoundaryOrder> {
         let shard_of = |key: &str| self.shards.iter().find(|shard| shard.range.contains(key.as_bytes())).unwrap().id;
         let activity = Activity {
             store: self.stores[0],
@@ -76,7 +76,7 @@ impl Cluster {
             idle: idle.iter().map(|n| (self.shards[*n].id, self.shards[*n].epoch.version)).collect(),
         };
         match self.prophet.ask(10, ProphetRequest::Activity(Box::new(activity))) {
-            ProphetReply::Borders(orders) => orders,
+            ProphetReply::Boundaries(orders) => orders,
             other => panic!("{other:?}"),
         }
     }
@@ -129,7 +129,7 @@ impl Cluster {
 }
 
 #[test]
-fn idle_neighbours_are_merged_in_pairs_and_first_borders_stay() {
+fn idle_neighbours_are_merged_in_pairs_and_first_boundaries_stay() {
     let mut cluster = Cluster::new();
     assert_eq!(cluster.merged(&[2]), [""; 0], "it is among initial-split-keys");
     assert_eq!(cluster.merged(&[1, 2, 3]), ["g", "t"]);
@@ -142,7 +142,7 @@ fn idle_neighbours_are_merged_in_pairs_and_first_borders_stay() {
 }
 
 #[test]
-fn a_later_split_at_a_first_border_does_not_stay() {
+fn a_later_split_at_a_first_boundary_does_not_stay() {
     let mut cluster = Cluster::new();
     let gone = cluster.absorb(1);
     cluster.pass(2);
@@ -186,7 +186,7 @@ fn a_busy_shard_is_split_and_not_merged_while_the_load_lasts() {
         splits = cluster.activity(&[], &["u", "v", "w", "x"]);
         cluster.pass(2);
     }
-    assert_eq!(splits, [BorderOrder { shard: cluster.shards[3].id, version: 2, split_key: Some("w".into()) }]);
+    assert_eq!(splits, [BoundaryOrder { shard: cluster.shards[3].id, version: 2, split_key: Some("w".into()) }]);
     assert_eq!(cluster.merged(&[3]), [""; 0]);
     (0..11).for_each(|_| cluster.pass(2));
     assert_eq!(cluster.merged(&[3]), ["t"]);
@@ -254,8 +254,8 @@ fn planted_bugs_fail_these_tests() {
             "a_shard_is_dropped_when_a_newer_one_has_its_first_key" => {
                 a_shard_is_dropped_when_a_newer_one_has_its_first_key
             }
-            "idle_neighbours_are_merged_in_pairs_and_first_borders_stay" => {
-                idle_neighbours_are_merged_in_pairs_and_first_borders_stay
+            "idle_neighbours_are_merged_in_pairs_and_first_boundaries_stay" => {
+                idle_neighbours_are_merged_in_pairs_and_first_boundaries_stay
             }
             _ if removals::PLANTED.iter().any(|(planted, test, _)| (*planted, *test) == (bug, name)) => continue,
             _ => panic!("{}: there is no test {name}", bug.name()),

@@ -1,4 +1,4 @@
-//! A border that an administrator has made stays, until an administrator merges its shards. No border is
+//! A boundary that an administrator has made stays, until an administrator merges its shards. No boundary is
 //! made at the primary lock of a transaction, or at a bucket of write ids.
 
 use std::collections::BTreeMap;
@@ -10,12 +10,12 @@ use crate::show;
 
 /// The merges so far.
 #[derive(Clone, Default)]
-pub struct Borders {
+pub struct Boundaries {
     /// The highest version of a frozen shard at each key. Its other replicas report it later.
     judged: BTreeMap<Vec<u8>, u64>,
 }
 
-impl Check for Borders {
+impl Check for Boundaries {
     fn fact(&mut self, Seen { node, fact, model, .. }: Seen) -> Found {
         if let Fact::Split { right, .. } = fact
             && (is_primary_lock(&right.range.start) || WriteId::is_bucket(&right.range.start))
@@ -46,18 +46,18 @@ mod tests {
     use crate::check::online::tests::Rig;
 
     #[test]
-    fn only_an_administrator_removes_an_administrators_border() {
+    fn only_an_administrator_removes_an_administrators_boundary() {
         let frozen = |version| {
             let (range, epoch) = (KeyRange { start: b"m".into(), end: Vec::new() }, Epoch { conf_ver: 1, version });
             Fact::Frozen { replica: ReplicaId(1), shard: Shard { id: ShardId(version), range, epoch, peers: vec![] } }
         };
-        let (mut borders, at) = (Rig::<Borders>::default(), Duration::from_secs);
-        let split = borders.model.intents.boundaries.begin("m", true, at(1));
-        assert_eq!(borders.fact(0, &frozen(2)), None, "the split may not have happened");
-        borders.model.intents.boundaries.done("m", split, at(2));
-        assert_eq!(borders.fact(1, &frozen(2)), None, "a late report");
-        assert!(borders.fact(0, &frozen(4)).is_some());
-        borders.model.intents.boundaries.begin("m", false, at(3));
-        assert_eq!(borders.fact(0, &frozen(6)), None);
+        let (mut boundaries, at) = (Rig::<Boundaries>::default(), Duration::from_secs);
+        let split = boundaries.model.intents.boundaries.begin("m", true, at(1));
+        assert_eq!(boundaries.fact(0, &frozen(2)), None, "the split may not have happened");
+        boundaries.model.intents.boundaries.done("m", split, at(2));
+        assert_eq!(boundaries.fact(1, &frozen(2)), None, "a late report");
+        assert!(boundaries.fact(0, &frozen(4)).is_some());
+        boundaries.model.intents.boundaries.begin("m", false, at(3));
+        assert_eq!(boundaries.fact(0, &frozen(6)), None);
     }
 }
