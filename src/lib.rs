@@ -12,7 +12,9 @@
 pub mod cli;
 
 #[doc(hidden)]
-pub use matrixkv_service::{api, buggify, claim, gauge, invariant, planted, probe, text, threshold, types, wire};
+pub use matrixkv_service::{
+    api, buggify, claim, gauge, invariant, planted, probe, released, tagged, text, threshold, types, wire,
+};
 #[cfg(feature = "server")]
 #[doc(hidden)]
 pub use matrixkv_service::{

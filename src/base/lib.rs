@@ -12,6 +12,8 @@ pub mod invariant;
 pub mod log;
 pub mod planted;
 pub mod probe;
+pub mod released;
+pub mod tagged;
 pub mod text;
 pub mod threshold;
 pub mod types;

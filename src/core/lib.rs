@@ -14,4 +14,7 @@ pub mod shard;
 pub mod store;
 
 // A disk is all that the state machines see of the world.
-pub use matrixkv_base::{claim, config, disk as env, invariant, log, planted, probe, text, threshold, types, wire};
+pub use matrixkv_base::{
+    claim, config, disk as env, invariant, log, planted, probe, released, tagged, tagged_fields, text, threshold,
+    types, wire,
+};

@@ -167,7 +167,7 @@ impl Users {
     fn new(all: Vec<User>) -> Users {
         let mut users = Users { by_name: BTreeMap::new(), by_token: BTreeMap::new() };
         for user in all.into_iter().map(Arc::new) {
-            users.by_token.extend(user.old_tokens().map(|old| (old.hash, (user.clone(), Some(old.end)))));
+            users.by_token.extend(user.old_tokens.iter().map(|old| (old.hash, (user.clone(), Some(old.end)))));
             users.by_token.insert(user.token_hash, (user.clone(), None));
             users.by_name.insert(user.name.clone(), user);
         }
@@ -193,7 +193,7 @@ impl Caller {
 
     /// Whether the caller may make a backup.
     pub(crate) fn demand_backups(&self) -> Result<(), Error> {
-        self.check(User::may_back_up, || "this needs the role admin, or the right to back up".into())
+        self.check(User::may_read_all, || "this needs the role admin, or the right to back up".into())
     }
 
     /// Whether the caller may send `op`.
@@ -225,11 +225,12 @@ impl Caller {
         self.check(|_| !self.is_read_only(), || "no key may be written".into())
     }
 
-    /// This caller without its grants that only read. It is denied if it may write no key.
+    /// This caller without its rights that only read. It is denied if it may write no key.
     pub(crate) fn writer(&self) -> Result<Caller, Error> {
         self.demand_writer()?;
         let Some(mut user) = self.user()?.cloned() else { return Ok(self.clone()) };
         user.grants.retain(|grant| grant.may_write);
+        user.may_back_up = false;
         Ok(Caller::User(Arc::new(user)))
     }
 

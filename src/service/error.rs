@@ -7,7 +7,7 @@ use std::fmt;
 
 use crate::{
     types::{Attempts, ClusterVersion, StoreId},
-    wire::{BusyKey, Refusal, StaleNumber},
+    wire::{BusyKey, Refusal, RefusalCause, StaleNumber},
 };
 
 /// What a failed request has done.
@@ -109,23 +109,22 @@ impl Error {
 
     /// `store` has refused a request.
     pub fn refused(store: StoreId, refusal: &Refusal) -> Error {
-        let cause = match refusal {
-            Refusal::Invalid(why) => {
-                let stale = StaleNumber::parse(why).map(|StaleNumber { next }| Cause::StaleNumber { next });
-                // The mistake is the client's, so the store is not named.
-                return Error::new(stale.unwrap_or(Cause::Invalid), why.as_str());
+        use RefusalCause as Refused;
+        let cause = match refusal.cause {
+            // The mistake is the client's, so the store is not named.
+            Refused::Invalid => return Error::invalid(refusal.text.as_str()),
+            Refused::StaleNumber(StaleNumber { next }) => {
+                return Error::new(Cause::StaleNumber { next }, refusal.text.as_str());
             }
-            Refusal::NotLeader(_) | Refusal::StaleEpoch(_) | Refusal::NoSuchShard(_) | Refusal::Unavailable(_) => {
+            Refused::NotLeader(_) | Refused::StaleEpoch(_) | Refused::NoSuchShard(_) | Refused::Unavailable => {
                 Cause::Unavailable
             }
-            Refusal::Overloaded(_) => Cause::Overloaded,
-            Refusal::KeyIsBusy(why) => {
-                BusyKey::parse(why).map_or(Cause::Contended, |BusyKey { seconds }| Cause::KeyIsBusy { seconds })
-            }
-            Refusal::Locked => Cause::Contended,
-            Refusal::DiskFull(_) => Cause::DiskFull { store },
-            Refusal::Lost(_) => Cause::ValueLost,
-            Refusal::Panicked(_) => Cause::Internal,
+            Refused::Overloaded => Cause::Overloaded,
+            Refused::KeyIsBusy(Some(BusyKey { seconds })) => Cause::KeyIsBusy { seconds },
+            Refused::KeyIsBusy(None) | Refused::Locked => Cause::Contended,
+            Refused::DiskFull => Cause::DiskFull { store },
+            Refused::Lost => Cause::ValueLost,
+            Refused::Panicked => Cause::Internal,
         };
         Error::new(cause, format!("{store}: {refusal}"))
     }

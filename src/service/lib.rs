@@ -39,8 +39,6 @@ pub mod port;
 #[cfg(feature = "server")]
 pub mod redis;
 #[cfg(feature = "server")]
-mod released;
-#[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod router;
 #[cfg(feature = "server")]
@@ -50,7 +48,9 @@ mod txn;
 #[cfg(feature = "server")]
 mod watch;
 
-pub use matrixkv_base::{buggify, claim, config, gauge, invariant, log, planted, probe, text, threshold, types, wire};
+pub use matrixkv_base::{
+    buggify, claim, config, gauge, invariant, log, planted, probe, released, tagged, text, threshold, types, wire,
+};
 #[cfg(feature = "server")]
 pub use matrixkv_core::{admission, engine, folder_life, health, prophet, raft, restore, shard, store};
 #[cfg(feature = "server")]

@@ -20,8 +20,8 @@ use matrixkv::{
         ShardRoute, StoreId,
     },
     wire::{
-        Body, DataReply, DataRequest, Envelope, Op, ProphetReply, ProphetRequest, Refusal, Request, Response,
-        ShardHeartbeat,
+        Body, DataReply, DataRequest, Envelope, Op, ProphetReply, ProphetRequest, Refusal, RefusalCause, Request,
+        Response, ShardHeartbeat,
     },
 };
 
@@ -99,7 +99,10 @@ fn a_stranger_ends_neither_store_nor_prophet() {
     let reversed = Request::Data(DataRequest::new(shard, Epoch::FIRST, Duration::from_secs(1), op));
     let mut client = Stranger::knock(&node.plan.address_at(20002), Channel::Client, ClusterId::NONE);
     let answer = client.ask(1, reversed);
-    assert!(matches!(answer, Response::Data(DataReply::Refused(Refusal::Unavailable(_)))), "{answer:?}");
+    assert!(
+        matches!(answer, Response::Data(DataReply::Refused(Refusal { cause: RefusalCause::Unavailable, .. }))),
+        "{answer:?}"
+    );
 
     let peer = Peer { replica: ReplicaId(u64::MAX), store: StoreId(u64::MAX), role: PeerRole::Voter };
     let (range, epoch) = (KeyRange::all(), Epoch { conf_ver: u64::MAX, version: u64::MAX });

@@ -31,6 +31,7 @@ fn answer(leaderless: Vec<Shard>) -> (StoreInfo, Answer) {
         store: Some(own),
         unreachable: vec![],
         certificate_left: None,
+        ..Checkup::default()
     };
     (info, Answer::Checkup(Box::new(checkup)))
 }
@@ -47,6 +48,7 @@ fn roll_call(leaderless: Vec<Shard>) -> RollCall {
         unreachable: Vec::new(),
         disks: BTreeMap::new(),
         slow: Vec::new(),
+        new_folders: vec![],
     }
 }
 

@@ -13,6 +13,7 @@ mod instructions;
 mod planted;
 mod prophet;
 mod raft_messages;
+mod released;
 mod restore;
 mod schedule;
 #[path = "../support/skipped.rs"]

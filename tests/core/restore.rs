@@ -118,7 +118,7 @@ fn a_snapshot_that_is_put_back_again_has_missed_the_restore() {
 /// The asked node's snapshot is from before the first user, so it has asked for no token.
 #[test]
 fn a_node_with_outdated_users_gives_no_store_up() {
-    let users = vec![User { name: "root".into(), token_hash: [1; 32], role: Role::Admin, grants: Vec::new() }];
+    let users = vec![User::new("root".into(), [1; 32], Role::Admin, Vec::new())];
     let policy = Some(Policy { stamp: 9, users, settings: Config::default().cluster, draining: Vec::new() });
     let knowledge = Knowledge { policy, ..Knowledge::default() };
     let newer = RestoreReport { store: store(2, Incarnation(2)), knowledge, ..RestoreReport::default() };

@@ -7,6 +7,7 @@ mod docs;
 mod invariants;
 mod planted;
 mod reads;
+mod released;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -61,12 +62,14 @@ const LAYERS: [(&str, &[&str]); 7] = [
             "buggify",
             "threshold",
             "backoff",
+            "tagged",
             "types",
             "claim",
             "text",
             "config",
             "wire",
             "disk",
+            "released",
         ],
     ),
     (
@@ -88,6 +91,7 @@ const LAYERS: [(&str, &[&str]); 7] = [
             "text",
             "config",
             "wire",
+            "released",
             "health",
             "metrics",
             "env",
@@ -99,7 +103,6 @@ const LAYERS: [(&str, &[&str]); 7] = [
             "shard",
             "store",
             "prophet",
-            "released",
             "client",
             "error",
             "status",

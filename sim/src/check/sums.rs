@@ -143,7 +143,7 @@ fn read(node: usize, view: &View) -> Result<Vec<Rows>, EngineError> {
         if !row.is_initialised() {
             continue;
         }
-        let machine: KvMachine = decode(&row.machine)?;
+        let machine = KvMachine::decode(&row.machine)?;
         let Shard { id, range, .. } = machine.shard();
         if view.get(Table::Install, &group_key(*id))?.is_some() {
             continue;

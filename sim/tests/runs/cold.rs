@@ -13,8 +13,8 @@ use matrixkv::{
         StoreId,
     },
     wire::{
-        Answer, DataReply, DataRequest, Edit, Op, RangeOp, Refusal, Removal, ScanDetail, ServedKeys, StoreOrders, Ttl,
-        Write,
+        Answer, DataReply, DataRequest, Edit, Op, RangeOp, Refusal, RefusalCause, Removal, ScanDetail, ServedKeys,
+        StoreOrders, Ttl, Write,
     },
 };
 use matrixkv_sim::{
@@ -330,7 +330,7 @@ fn a_candidate_refuses_a_local_read_of_a_cold_row_and_stays_in_service() {
         let replies = node.settle([Input::Request { ticket: Ticket(0), arrived: node.now, request }, Input::Tick]);
         match &replies[&Ticket(0)] {
             DataReply::Done(Answer::Found(None, _)) => {}
-            DataReply::Refused(Refusal::NotLeader(_)) => refused += 1,
+            DataReply::Refused(Refusal { cause: RefusalCause::NotLeader(_), .. }) => refused += 1,
             reply => panic!("{reply:?}"),
         }
     }

@@ -5,8 +5,6 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-
 use super::declare::{Values, configuration, field};
 use super::kind::Kind;
 use super::units::{GB, KB, MB, TB, bare_address};
@@ -406,8 +404,7 @@ configuration! {
 }
 
 /// The settings of a cluster.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(remote = "Self")]
+#[derive(Clone, Debug, PartialEq)]
 pub struct ClusterSettings {
     /// Replicas of each shard.
     pub max_replicas: usize,
@@ -434,27 +431,40 @@ pub struct ClusterSettings {
     /// A shard with more bytes of keys and values is split.
     pub shard_capacity: u64,
     /// A small shard that has not changed for so long is merged; zero is never.
-    #[serde(default = "merge_after")]
     pub merge_after: Duration,
     /// Requests a second over which a shard is split by load; zero is never.
-    #[serde(default = "split_load")]
     pub split_load: u64,
     /// The names of the nodes that lead only where no other one can.
-    #[serde(default)]
     pub avoid_leaders: Vec<String>,
     /// Leaders go to the stores with all these labels.
-    #[serde(default)]
     pub prefer_leaders: Vec<(String, String)>,
 }
 
-/// The values that an encoding without these fields stands for. They never change, whatever the defaults of a file are.
-pub(super) fn merge_after() -> Duration {
-    Duration::from_secs(3600)
-}
+crate::tagged_fields!(ClusterSettings {
+    untagged: [
+        max_replicas,
+        location_labels,
+        max_peer_down_time,
+        max_store_down_time,
+        leader_limit,
+        shard_limit,
+        repair_limit,
+        max_snapshots,
+        max_pending_peers,
+        low_space_ratio,
+        high_space_ratio,
+        shard_capacity,
+        merge_after,
+        split_load,
+        avoid_leaders,
+        prefer_leaders,
+    ],
+});
 
-pub(super) fn split_load() -> u64 {
-    3000
-}
+/// `merge_after` in a cluster or an encoding without that setting. It never changes, whatever a file's default is.
+pub(crate) const MERGE_AFTER_IF_MISSING: Duration = Duration::from_secs(3600);
+/// `split_load` in a cluster or an encoding without that setting. It never changes either.
+pub(crate) const SPLIT_LOAD_IF_MISSING: u64 = 3000;
 
 impl Config {
     /// `host:port` at which other members of Prophet reach this one.

@@ -17,7 +17,6 @@ mod cluster;
 mod declare;
 mod default_toml;
 mod doubts;
-mod encoding;
 mod error;
 mod host;
 mod keys;

@@ -35,7 +35,7 @@ impl fmt::Debug for Peer {
 
 /// A shard's descriptor. Only commands of the shard's own raft group change it. All others have a copy that may be
 /// old, which [`Epoch`] shows.
-#[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Shard {
     /// The shard.
     pub id: ShardId,

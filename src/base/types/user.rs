@@ -7,9 +7,10 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::KeyRange;
+use crate::tagged::Tagged;
 
 /// A user of the cluster.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct User {
     /// The name.
     pub name: String,
@@ -19,13 +20,27 @@ pub struct User {
     pub role: Role,
     /// The keys that it may use.
     pub grants: Vec<Grant>,
+    /// Whether it was given the right to back up. A backup shows all keys and the state of the cluster, so this user may
+    /// read those too. An administrator needs no such right.
+    pub may_back_up: bool,
+    /// The keyspace of etcd's API that it was given in place of its own.
+    pub keyspace: Option<String>,
+    /// The tokens that it had before its last rotations. Some of them may have ended.
+    pub old_tokens: Vec<OldToken>,
+    /// The order of the last three fields in released rows, which only their conversion reads. Empty for a new user.
+    pub released_order: Vec<usize>,
 }
 
+crate::tagged_fields!(User {
+    untagged: [name, token_hash, role, grants, may_back_up, keyspace, old_tokens, released_order],
+});
+
 /// The paths that a user may ask, each role with those of the roles before it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
     /// Its keys alone.
+    #[default]
     Client,
     /// The state of the cluster, without any key's value.
     Viewer,
@@ -42,58 +57,23 @@ pub struct Grant {
     pub may_write: bool,
 }
 
-/// A grant whose prefix begins with this byte is a mark, and gives no keys. No command can give such a prefix of keys,
-/// since it is no UTF-8. So rows and messages with users keep their format.
-const MARK: u8 = 0xff;
-/// The name of a keyspace of etcd's API follows.
-const KEYSPACE: &[u8] = b"\xffkeyspace:";
-const BACKUP: &[u8] = b"\xffbackup";
-/// The hash of an [`OldToken`] follows, and then its end in milliseconds.
-const OLD_TOKEN: &[u8] = b"\xffold-token:";
-
 /// A token that a rotation has replaced, and that stays valid for a while.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OldToken {
     /// Its SHA-256.
     pub hash: [u8; 32],
-    /// The time since 1970 from which it is refused.
+    /// The time since 1970 from which it is refused, in whole milliseconds.
     pub end: Duration,
 }
 
-impl Grant {
-    /// Gives its user the keyspace of the user `name` in place of its own, and no keys.
-    #[doc(hidden)]
-    pub fn of_keyspace(name: &str) -> Grant {
-        Grant { prefix: [KEYSPACE, name.as_bytes()].concat().into(), may_write: false }
-    }
-
-    /// The right to back up. A backup shows all keys and the state of the cluster, so its user may read those too.
-    #[doc(hidden)]
-    pub fn of_backups() -> Grant {
-        Grant { prefix: Bytes::from_static(BACKUP), may_write: false }
-    }
-
-    pub(super) fn of_old_token(OldToken { hash, end }: OldToken) -> Grant {
-        let millis = u64::try_from(end.as_millis()).unwrap_or(u64::MAX);
-        Grant { prefix: [OLD_TOKEN, &hash, &millis.to_be_bytes()].concat().into(), may_write: false }
-    }
-
-    fn keyspace(&self) -> Option<&str> {
-        str::from_utf8(self.prefix.strip_prefix(KEYSPACE)?).ok()
-    }
-
-    pub(super) fn is_of_backups(&self) -> bool {
-        self.prefix == BACKUP
-    }
-
-    pub(super) fn old_token(&self) -> Option<OldToken> {
-        let (hash, millis) = self.prefix.strip_prefix(OLD_TOKEN)?.split_first_chunk()?;
-        Some(OldToken { hash: *hash, end: Duration::from_millis(u64::from_be_bytes(millis.try_into().ok()?)) })
-    }
-}
-
 impl User {
+    /// A user with the role and the keys that it may use, and no further rights.
+    #[doc(hidden)]
+    pub fn new(name: String, token_hash: [u8; 32], role: Role, grants: Vec<Grant>) -> User {
+        User { name, token_hash, role, grants, ..User::blank() }
+    }
+
     /// What [`Self::is_name`] takes.
     #[doc(hidden)]
     pub const VALID_NAMES: &str = "1 to 64 letters, digits and any of -_.@ are valid";
@@ -105,46 +85,22 @@ impl User {
             && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.@".contains(&byte))
     }
 
-    /// The keyspace of etcd's API that it was given in place of its own.
-    #[doc(hidden)]
-    pub fn keyspace(&self) -> Option<&str> {
-        self.grants.iter().find_map(Grant::keyspace)
-    }
-
-    /// Its grants of keys.
-    #[doc(hidden)]
-    pub fn key_grants(&self) -> impl Iterator<Item = &Grant> {
-        self.grants.iter().filter(|grant| grant.prefix.first() != Some(&MARK))
-    }
-
-    /// The tokens that it had before its last rotations. Some of them may have ended.
-    #[doc(hidden)]
-    pub fn old_tokens(&self) -> impl Iterator<Item = OldToken> {
-        self.grants.iter().filter_map(Grant::old_token)
-    }
-
     /// The hashes of its token and of its old ones.
     #[doc(hidden)]
     pub fn token_hashes(&self) -> impl Iterator<Item = [u8; 32]> {
-        self.old_tokens().map(|old| old.hash).chain([self.token_hash])
-    }
-
-    /// Whether it was given the right to back up. An administrator needs none.
-    #[doc(hidden)]
-    pub fn has_backup_right(&self) -> bool {
-        self.grants.iter().any(Grant::is_of_backups)
+        self.old_tokens.iter().map(|old| old.hash).chain([self.token_hash])
     }
 
     /// Whether it may read all keys, and the users with the hashes of their tokens.
     #[doc(hidden)]
-    pub fn may_back_up(&self) -> bool {
-        self.role == Role::Admin || self.has_backup_right()
+    pub fn may_read_all(&self) -> bool {
+        self.role == Role::Admin || self.may_back_up
     }
 
     /// Whether it may use the routes of `role`.
     #[doc(hidden)]
     pub fn has_role(&self, role: Role) -> bool {
-        self.role >= role || role == Role::Viewer && self.has_backup_right()
+        self.role >= role || role == Role::Viewer && self.may_back_up
     }
 
     /// Tells two lists of users apart.
@@ -154,7 +110,7 @@ impl User {
 
     /// Whether the user may read `key`.
     pub fn may_read(&self, key: &[u8]) -> bool {
-        self.may_back_up() || self.key_grants().any(|grant| key.starts_with(&grant.prefix))
+        self.may_read_all() || self.grants.iter().any(|grant| key.starts_with(&grant.prefix))
     }
 
     /// Whether the user may write `key`.
@@ -165,10 +121,10 @@ impl User {
 
     /// The parts of `range` that the user may read, ascending.
     pub fn readable(&self, range: &KeyRange) -> Vec<KeyRange> {
-        if self.may_back_up() {
+        if self.may_read_all() {
             return vec![range.clone()];
         }
-        let prefixes = || self.key_grants().map(|grant| &grant.prefix);
+        let prefixes = || self.grants.iter().map(|grant| &grant.prefix);
         // Ranges of prefixes are disjoint, unless one prefix begins with the other.
         let outer = prefixes()
             .filter(|prefix| !prefixes().any(|other| other.len() < prefix.len() && prefix.starts_with(other)));
@@ -186,7 +142,7 @@ mod tests {
     fn user(grants: &[(&'static str, bool)]) -> User {
         let grant =
             |(prefix, may_write): &(&'static str, bool)| Grant { prefix: (*prefix).into(), may_write: *may_write };
-        User { name: "a".into(), token_hash: [0; 32], role: Role::Viewer, grants: grants.iter().map(grant).collect() }
+        User::new("a".into(), [0; 32], Role::Viewer, grants.iter().map(grant).collect())
     }
 
     #[test]

@@ -29,18 +29,19 @@ pub enum UserEdit {
 }
 
 /// The rights that a command names.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rights {
     /// A role.
     pub role: Option<Role>,
-    /// Prefixes, and the right to back up.
+    /// Prefixes of keys.
     pub grants: Vec<Grant>,
+    /// Whether it names the right to back up.
+    pub may_back_up: bool,
 }
 
 impl User {
-    /// This user after `edit`, or the reason against that.
-    #[doc(hidden)]
-    pub fn edited(mut self, edit: UserEdit) -> Result<User, String> {
+    /// The fields after `edit`. [`Self::edited`] also keeps their order in released rows.
+    pub(crate) fn with_edit(mut self, edit: UserEdit) -> Result<User, String> {
         match edit {
             UserEdit::Rotate { token_hash, now, keep_old } => self.rotate(token_hash, now, keep_old)?,
             UserEdit::Grant(rights) => self.grant(rights),
@@ -51,12 +52,15 @@ impl User {
 
     fn rotate(&mut self, token_hash: [u8; 32], now: Duration, keep_old: Duration) -> Result<(), String> {
         let last_end = now.saturating_add(keep_old);
+        let replaced = OldToken { hash: self.token_hash, end: last_end };
         let mut kept = Vec::new();
-        for OldToken { hash, end } in self.old_tokens().chain([OldToken { hash: self.token_hash, end: last_end }]) {
+        for OldToken { hash, end } in self.old_tokens.iter().copied().chain([replaced]) {
             let end = end.min(last_end);
             // A command that is repeated finds its token in place.
             if end > now && hash != token_hash {
-                kept.push(Grant::of_old_token(OldToken { hash, end }));
+                // Rows have whole milliseconds, and a member that has read its row must judge the next rotation alike.
+                let end = Duration::from_millis(u64::try_from(end.as_millis()).unwrap_or(u64::MAX));
+                kept.push(OldToken { hash, end });
             }
         }
         if kept.len() > OLD_TOKENS_MAX {
@@ -65,13 +69,13 @@ impl User {
                 self.name
             ));
         }
-        self.grants.retain(|grant| grant.old_token().is_none());
-        self.grants.extend(kept);
+        self.old_tokens = kept;
         self.token_hash = token_hash;
         Ok(())
     }
 
-    fn grant(&mut self, Rights { role, grants }: Rights) {
+    fn grant(&mut self, Rights { role, grants, may_back_up }: Rights) {
+        self.may_back_up |= may_back_up;
         self.role = role.map_or(self.role, |role| role.max(self.role));
         for grant in grants {
             if !self.grants.contains(&grant) {
@@ -80,17 +84,17 @@ impl User {
         }
     }
 
-    fn revoke(&mut self, Rights { role, grants }: &Rights) -> Result<(), String> {
+    fn revoke(&mut self, Rights { role, grants, may_back_up }: &Rights) -> Result<(), String> {
         // A typing mistake must not look like success, while the right stays.
         let lacks = |right: &str| {
             Err(format!("{} was not given {right}; `matrixkv ctl user list` shows its rights", self.name))
         };
         if let Some(grant) = grants.iter().find(|grant| !self.grants.contains(grant)) {
-            if grant.is_of_backups() {
-                return lacks("--backup");
-            }
             let option = if grant.may_write { "--write" } else { "--read" };
             return lacks(&format!("{option} {:.100?}", String::from_utf8_lossy(&grant.prefix)));
+        }
+        if *may_back_up && !self.may_back_up {
+            return lacks("--backup");
         }
         match role {
             Some(Role::Client) => return Err("every user has the role client; `user remove` takes all away".into()),
@@ -99,6 +103,7 @@ impl User {
             None => {}
         }
         self.grants.retain(|grant| !grants.contains(grant));
+        self.may_back_up &= !may_back_up;
         Ok(())
     }
 }
@@ -112,7 +117,7 @@ mod tests {
     }
 
     fn shop() -> User {
-        User { name: "shop".into(), token_hash: [0; 32], role: Role::Client, grants: vec![prefix("a/", true)] }
+        User::new("shop".into(), [0; 32], Role::Client, vec![prefix("a/", true)])
     }
 
     fn rotated(user: User, token: u8, now: u64, keep_old: u64) -> Result<User, String> {
@@ -121,13 +126,13 @@ mod tests {
     }
 
     fn old_ends(user: &User) -> Vec<(u8, u64)> {
-        user.old_tokens().map(|old| (old.hash[0], old.end.as_secs())).collect()
+        user.old_tokens.iter().map(|old| (old.hash[0], old.end.as_secs())).collect()
     }
 
     #[test]
     fn a_rotation_keeps_the_rights_and_prolongs_no_old_token() {
         let first = rotated(shop(), 1, 100, 60).unwrap();
-        assert!(first.role == shop().role && first.key_grants().eq(shop().key_grants()));
+        assert!(first.role == shop().role && first.grants == shop().grants);
         assert_eq!(rotated(first.clone(), 1, 110, 60).as_ref(), Ok(&first), "a repetition changes nothing");
         let second = rotated(first, 2, 150, 60).unwrap();
         assert_eq!(old_ends(&second), [(0, 160), (1, 210)]);
@@ -144,18 +149,18 @@ mod tests {
 
     #[test]
     fn a_right_that_was_not_given_is_not_revoked() {
-        let rights = |role, grants: &[Grant]| Rights { role, grants: grants.to_vec() };
-        let more = rights(Some(Role::Admin), &[prefix("b/", false), Grant::of_backups()]);
+        let rights = |role, grants: &[Grant]| Rights { role, grants: grants.to_vec(), may_back_up: false };
+        let more = Rights { may_back_up: true, ..rights(Some(Role::Admin), &[prefix("b/", false)]) };
         let granted = shop().edited(UserEdit::Grant(more.clone())).unwrap();
         assert_eq!(
-            granted.clone().edited(UserEdit::Grant(rights(Some(Role::Viewer), &more.grants))).as_ref(),
+            granted.clone().edited(UserEdit::Grant(Rights { role: Some(Role::Viewer), ..more.clone() })).as_ref(),
             Ok(&granted)
         );
         assert_eq!(granted.edited(UserEdit::Revoke(more)), Ok(shop()));
         for missing in [
             rights(None, &[prefix("a/", true), prefix("a", true)]),
             rights(None, &[prefix("a/", false)]),
-            rights(None, &[Grant::of_backups()]),
+            Rights { may_back_up: true, ..rights(None, &[]) },
             rights(Some(Role::Viewer), &[]),
             rights(Some(Role::Client), &[]),
         ] {

@@ -74,16 +74,16 @@ impl ClusterVersion {
     /// Every node challenges a restarted one, and answers such a challenge. A folder records where it has run.
     pub const ADMISSION: ClusterVersion = ClusterVersion(15);
 
-    /// Each node names the URL of its port for etcd's clients in a label, so that the others know it while it is away.
+    /// Each node names the URL of its port for etcd's clients in its heartbeat, so that the others know it while it is away.
     pub const ETCD_MEMBERS: ClusterVersion = ClusterVersion(15);
 
-    /// A sequencer of the etcd layer resigns for its successor, and each node names its retention in a label.
+    /// A sequencer of the etcd layer resigns for its successor, and each node names its retention in its heartbeat.
     pub const ETCD_MOVES: ClusterVersion = ClusterVersion(15);
     /// The figures of etcd's keyspaces: scans for sizes, and the question for a node's watchers.
     pub const ETCD_FIGURES: ClusterVersion = ClusterVersion(15);
     /// A node forwards several writes of an etcd keyspace in one call.
     pub const ETCD_BATCHES: ClusterVersion = ClusterVersion(15);
-    /// A user may name the keyspace of another one: [`super::Grant::of_keyspace`].
+    /// A user may name the keyspace of another one: [`super::User::keyspace`].
     pub const SHARED_KEYSPACES: ClusterVersion = ClusterVersion(15);
 
     /// A cluster comes back from snapshots of its volumes: `wire::Request::Restore`. A node proves its folder also to a
@@ -116,6 +116,10 @@ impl ClusterVersion {
     /// A store keeps the rows of a former replica until their keys are served elsewhere:
     /// `wire::ProphetRequest::StoreHeartbeatWithRemnants` and `wire::DiskRequest::Remnants`.
     pub const REMNANTS: ClusterVersion = ClusterVersion(17);
+
+    /// Rows and messages may have [tagged fields](crate::tagged), and each cause that a node acts on travels as a variant
+    /// or a field, not only in a sentence.
+    pub const CAUSES: ClusterVersion = ClusterVersion(17);
 
     /// The newest version that this build knows.
     pub const BUILD: ClusterVersion = ClusterVersion::REMNANTS;

@@ -5,10 +5,13 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::ShardHeartbeat;
-use crate::types::{NodeToken, Shard, ShardId, StoreId};
+use crate::{
+    tagged::Tagged,
+    types::{NodeToken, Shard, ShardId, StoreId},
+};
 
 /// The state of a node at this moment. Heartbeats are too old to decide whether another node may stop.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Checkup {
     /// Its configured name.
     pub name: String,
@@ -22,24 +25,36 @@ pub struct Checkup {
     pub unreachable: Vec<(String, String)>,
     /// The time until its certificate expires; zero if it has expired, `None` without TLS.
     pub certificate_left: Option<Duration>,
+    /// Its remarks on itself, each with its text.
+    pub notes: Vec<(Note, String)>,
+    /// Those of the unreachable addresses at which a node answers that has a new data folder, and is no store yet. Since
+    /// [`crate::types::ClusterVersion::CAUSES`].
+    pub new_folders: Vec<String>,
+}
+
+crate::tagged_fields!(Checkup {
+    untagged: [name, node, runs_prophet, store, unreachable, certificate_left, notes],
+    1 => new_folders,
+});
+
+impl Default for Checkup {
+    fn default() -> Checkup {
+        Checkup::blank()
+    }
 }
 
 impl Checkup {
-    /// The entry of `unreachable` of a node in protected mode. It has no field of its own, since older builds must read
-    /// a checkup. They look up only the addresses of nodes.
-    pub fn protected_mode() -> (String, String) {
-        ("public addresses".into(), "protected mode".into())
-    }
-
     /// The text of the node's note, if it has that one.
     pub fn note(&self, note: Note) -> Option<&str> {
-        self.unreachable.iter().find(|(topic, _)| topic == note.topic()).map(|(_, text)| text.as_str())
+        self.notes.iter().find(|(own, _)| *own == note).map(|(_, text)| text.as_str())
     }
 }
 
-/// A remark of a node on itself. It travels as [`Checkup::protected_mode`] does, under a topic that is no address.
+/// A remark of a node on itself. Released builds know only these, so a new one is a tagged field of [`Checkup`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Note {
+    /// It refuses public addresses, since it has no certificates.
+    ProtectedMode,
     /// Its data folder will not last, with the reason.
     VolatileData,
     /// It takes no writes yet, with the reason.
@@ -65,25 +80,9 @@ pub enum Note {
 }
 
 impl Note {
-    fn topic(self) -> &'static str {
-        match self {
-            Note::VolatileData => "a lasting folder",
-            Note::NoWritesYet => "a replicated cluster",
-            Note::ShuttingDown => "a shutdown",
-            Note::NotRejoined => "its place in the cluster",
-            Note::NotReady => "its readiness",
-            Note::OtherClusters => "peers of its own cluster",
-            Note::Doubt => "a sound configuration",
-            Note::Alone => "other machines",
-            Note::Console => "its console",
-            Note::Ignores => "folders of its own history",
-            Note::RestoreWaits => "a decided restore",
-        }
-    }
-
-    /// The entry of [`Checkup::unreachable`].
-    pub fn entry(self, text: &str) -> (String, String) {
-        (self.topic().into(), text.into())
+    /// The entry of [`Checkup::notes`].
+    pub fn entry(self, text: &str) -> (Note, String) {
+        (self, text.into())
     }
 }
 

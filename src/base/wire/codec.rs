@@ -16,6 +16,20 @@ pub enum CodecError {
     Malformed(String),
 }
 
+impl CodecError {
+    #[cold]
+    pub(crate) fn too_long(more: &[u8]) -> CodecError {
+        CodecError::Malformed(format!("{} bytes too many", more.len()))
+    }
+}
+
+impl From<postcard::Error> for CodecError {
+    #[cold]
+    fn from(error: postcard::Error) -> CodecError {
+        CodecError::Malformed(error.to_string())
+    }
+}
+
 /// Encodes `value`. It cannot fail: our types hold neither foreign maps nor unbounded recursion.
 pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     // Counting first is cheaper than growing, and `Bytes` takes a vector without spare capacity as it is.
@@ -37,14 +51,19 @@ pub fn encoded_bytes<T: Serialize>(value: &T) -> usize {
 
 /// Decodes what [`encode`] wrote; trailing bytes are refused.
 pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, CodecError> {
-    let (&version, rest) = bytes.split_first().ok_or_else(|| CodecError::Malformed("no bytes".into()))?;
-    if version != VERSION {
-        return Err(CodecError::Version(version));
+    match postcard::take_from_bytes(without_version(bytes)?)? {
+        (value, []) => Ok(value),
+        (_, more) => Err(CodecError::too_long(more)),
     }
-    match postcard::take_from_bytes(rest) {
-        Ok((value, [])) => Ok(value),
-        Ok((_, more)) => Err(CodecError::Malformed(format!("{} bytes too many", more.len()))),
-        Err(error) => Err(CodecError::Malformed(error.to_string())),
+}
+
+/// The postcard in what [`encode`] wrote.
+#[inline]
+pub(crate) fn without_version(bytes: &[u8]) -> Result<&[u8], CodecError> {
+    match bytes.split_first() {
+        Some((&VERSION, rest)) => Ok(rest),
+        Some((&other, _)) => Err(CodecError::Version(other)),
+        None => Err(CodecError::Malformed("no bytes".into())),
     }
 }
 

@@ -4,10 +4,10 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 
-use super::{Edit, Found, RangeAnswer, RangeOp, Read, ReadDetail, TxnAnswer, TxnOp, Value, Write, Written};
-use crate::types::{Epoch, Incarnation, KeyRange, Order, ShardId, ShardRoute, StoreId};
+use super::{Edit, Found, RangeAnswer, RangeOp, Read, ReadDetail, Refusal, TxnAnswer, TxnOp, Value, Write, Written};
+use crate::types::{Epoch, Incarnation, KeyRange, Order, ShardId, StoreId};
 
 /// An operation on the keys of a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -272,112 +272,6 @@ impl Answer {
     }
 }
 
-/// The reason why a request did not happen. The router learns routes from it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(remote = "Self")]
-pub enum Refusal {
-    /// This replica does not lead. The route names the leader, if it is known.
-    NotLeader(Box<ShardRoute>),
-    /// The range of the shard has changed. The shards that this store has there now.
-    StaleEpoch(Vec<ShardRoute>),
-    /// This store has no replica of that shard.
-    NoSuchShard(ShardId),
-    /// Too many requests are waiting.
-    Overloaded(String),
-    /// The store cannot serve the shard now.
-    Unavailable(String),
-    /// The request itself is wrong: it would be refused every time.
-    Invalid(String),
-    /// The read panicked, as it would on every other store.
-    Panicked(String),
-    /// The key takes no more writes with an id until it has forgotten some.
-    KeyIsBusy(String),
-    /// The key was locked by a transaction for as long as the request could wait.
-    Locked,
-    /// No replica has a sound copy of a value that the request needs. Since
-    /// [`crate::types::ClusterVersion::REPAIRS`].
-    Lost(String),
-    /// A disk has no space for the write. It travels as [`Self::Overloaded`], which all releases know.
-    DiskFull(String),
-}
-
-/// Begins the text of a refusal for a full disk, in all releases.
-pub(super) const DISK_FULL: &str = "the disk of ";
-
-// `remote = "Self"` makes the derived code inherent functions, which these two call.
-impl Serialize for Refusal {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        match self {
-            Refusal::DiskFull(why) => Refusal::serialize(&Refusal::Overloaded(why.clone()), serializer),
-            other => Refusal::serialize(other, serializer),
-        }
-    }
-}
-
-impl<'de> Deserialize<'de> for Refusal {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Refusal, D::Error> {
-        Refusal::deserialize(deserializer).map(Refusal::with_full_disk)
-    }
-}
-
-impl Refusal {
-    /// The words in each [`Refusal::Lost`], by which a client of HTTP knows that a retry is in vain.
-    pub const LOST: &str = "is damaged on all its replicas";
-
-    /// The disk of `store` has only so many bytes `available`.
-    pub fn disk_full(store: StoreId, available: u64, reserve: u64) -> Refusal {
-        Refusal::DiskFull(format!("{DISK_FULL}{store} has {available} bytes free; limits.disk-reserve is {reserve}"))
-    }
-
-    /// The disk of the follower on `store` is full, and the other replicas of `shard` are no majority.
-    pub fn follower_disk_full(store: StoreId, shard: ShardId) -> Refusal {
-        Refusal::DiskFull(format!(
-            "{DISK_FULL}{store} is full (limits.disk-reserve), so {shard} has no majority with space"
-        ))
-    }
-
-    /// The store has more inputs waiting than it may keep.
-    pub fn inbox_full() -> Refusal {
-        Refusal::Overloaded("the store's inbox is full".into())
-    }
-
-    /// The store came to the request after its deadline.
-    pub fn too_late() -> Refusal {
-        Refusal::Unavailable("the request waited in this store until its sender gave up".into())
-    }
-
-    /// Whether it is one of [`Self::disk_full`] or [`Self::follower_disk_full`].
-    pub fn is_disk_full(&self) -> bool {
-        matches!(self, Refusal::DiskFull(_))
-    }
-
-    /// The routes in this refusal.
-    pub fn routes(&self) -> &[ShardRoute] {
-        match self {
-            Refusal::NotLeader(route) => std::slice::from_ref(route.as_ref()),
-            Refusal::StaleEpoch(routes) => routes,
-            _ => &[],
-        }
-    }
-}
-
-impl std::fmt::Display for Refusal {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Refusal::NotLeader(route) => write!(f, "{} is not led here", route.shard.id),
-            Refusal::StaleEpoch(_) => write!(f, "the shard's range has changed"),
-            Refusal::NoSuchShard(id) => write!(f, "no replica of {id} here"),
-            Refusal::Overloaded(why) => write!(f, "overloaded: {why}"),
-            Refusal::DiskFull(why) => write!(f, "disk full: {why}"),
-            Refusal::Unavailable(why) => write!(f, "not available: {why}"),
-            Refusal::Invalid(why) => write!(f, "{why}"),
-            Refusal::KeyIsBusy(why) | Refusal::Lost(why) => f.write_str(why),
-            Refusal::Locked => f.write_str("a transaction has locked the key"),
-            Refusal::Panicked(why) => write!(f, "the read panicked; this is a bug, please report it: {why}"),
-        }
-    }
-}
-
 impl From<TxnAnswer> for DataReply {
     fn from(answer: TxnAnswer) -> DataReply {
         DataReply::Done(Answer::Txn(answer))
@@ -393,21 +287,5 @@ impl From<RangeAnswer> for DataReply {
 impl From<RangeOp> for Op {
     fn from(op: RangeOp) -> Op {
         Op::Range(Box::new(op))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::wire::{decode, encode};
-
-    #[test]
-    fn a_full_disk_travels_in_its_released_form() {
-        for refusal in [Refusal::disk_full(StoreId(1), 2, 3), Refusal::follower_disk_full(StoreId(1), ShardId(2))] {
-            let Refusal::DiskFull(why) = refusal.clone() else { panic!("{refusal:?}") };
-            assert_eq!(encode(&refusal), encode(&Refusal::Overloaded(why)));
-            assert_eq!(decode(&encode(&refusal)), Ok(refusal));
-        }
-        assert_eq!(decode(&encode(&Refusal::inbox_full())), Ok(Refusal::inbox_full()));
     }
 }

@@ -396,7 +396,7 @@ mod tests {
     use super::*;
     use crate::{
         types::{Incarnation, ShardId, StoreId},
-        wire::{VERSION, decode},
+        wire::{RefusalCause, VERSION, decode},
     };
 
     const VIEW: HeldView = HeldView { store: StoreId(3), incarnation: Incarnation(4), number: 5 };
@@ -470,7 +470,7 @@ mod tests {
             (Done(Answer::Rows { rows: rows(), next: Some("n".into()) }), b"\x01\x01\x01k\x01v\x01\x01n"),
             (page(Some(("n".into(), VIEW)), None), b"\x02\x01\x01k\x01v\x01z\x01\x01n\x03\x04\x05"),
             (Done(Answer::Written(Written::DONE)), b"\x03"),
-            (DataReply::Refused(Refusal::NoSuchShard(ShardId(7))), b"\x04\x02\x07"),
+            (DataReply::Refused(RefusalCause::NoSuchShard(ShardId(7)).into()), b"\x04\x02\x07"),
             (DataReply::Unknown("why".into()), b"\x05\x03why"),
             (found(7, None, ReadDetail::Version), b"\x06\x01\x07\x01v"),
             (Done(Answer::Found(None, ReadDetail::Version)), b"\x06\x00"),

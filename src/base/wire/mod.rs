@@ -25,7 +25,7 @@ mod nodes;
 mod program;
 mod prophet;
 mod range;
-mod released;
+mod refusal;
 mod replay;
 mod restore;
 mod shared;
@@ -43,11 +43,12 @@ use serde::{Deserialize, Serialize};
 
 pub use activity::{Activity, BoundaryOrder, HotKey};
 pub use checkup::{Checkup, Note, StoreCheckup};
+pub(crate) use codec::without_version;
 pub use codec::{CodecError, VERSION, decode, encode, encode_into, encoded_bytes};
 pub use condition::{Condition, SlowCause, SlowStore};
 pub use confirm::{ConfirmStep, Confirmation};
 pub use cut::{CutId, CutPage, CutReply, CutRow, CutStep};
-pub use data::{Answer, DataReply, DataRequest, Exported, HeldView, Op, Refusal, ScanDetail};
+pub use data::{Answer, DataReply, DataRequest, Exported, HeldView, Op, ScanDetail};
 pub use disk::{DiskReply, DiskReport, DiskRequest, Fate, Fullness, ReplicaHashes, Verification};
 pub use edit::{Edit, number};
 pub use forward::{Forward, Forwarded};
@@ -56,14 +57,15 @@ pub use goodbye::Goodbye;
 pub use health::{Health, Oversight, Problem, ProblemCode, Severity};
 pub use key::{Found, Judged, Read, ReadDetail, Ttl, Value, Versioned, When, Write, WriteDetail, Written};
 pub use knowledge::{Inventory, Knowledge, Policy};
-pub use nodes::{MemberInfo, StoreInfo, StoreState};
+pub use nodes::{EtcdPort, MemberInfo, StoreInfo, StoreState};
 pub use program::{Change, KEYS_MAX, KeyUse, Program, Ran, Slot, Step, StepResult, Test};
 pub use prophet::{
-    AdminRequest, Decision, JoinReply, JoinRequest, Leaderless, MembershipAsk, MergeRefusal, OperatorInfo,
-    OperatorOutcome, ProphetReply, ProphetRequest, Recovery, ServedKeys, ShardHeartbeat, ShardOrder, ShardStep,
+    AdminRequest, Decision, JoinReply, JoinRequest, Leaderless, MembershipAsk, OperatorEnd, OperatorInfo,
+    ProphetRefusal, ProphetReply, ProphetRequest, Recovery, ServedKeys, ShardHeartbeat, ShardOrder, ShardStep,
     StoreHeartbeat, StoreOrders,
 };
 pub use range::{Frozen, RangeAnswer, RangeOp};
+pub use refusal::{BusyKey, Refusal, RefusalCause, StaleNumber};
 pub use replay::{Remember, Replay};
 pub use restore::{RestoreAnswer, RestoreLoss, RestorePlan, RestoreQuestion, RestoreReport};
 pub use shared::Sharing;
@@ -73,7 +75,8 @@ pub use top::{Busy, SlowRequest, SlowTries, Top};
 pub use traffic::Traffic;
 pub use txn::{Effect, LockOwner, LongLock, Seen, Settlements, Take, TxnAnswer, TxnId, TxnOp};
 pub use watch::{Changed, Happened, News, Poll, Polled, Span};
-pub use write_id::{BusyKey, Sequence, StaleNumber, WriteId};
+pub(crate) use write_id::Scope;
+pub use write_id::{RecentWrite, Sequence, WriteId};
 
 use crate::types::{
     CallId, Epoch, FolderVersion, Incarnation, KeyRange, NodeToken, Peer, ReplicaId, ShardId, ShardRoute, StoreId,

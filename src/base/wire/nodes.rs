@@ -4,13 +4,16 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::{ClusterVersion, Incarnation, NodeToken, ReplicaId, StoreId};
+use crate::{
+    tagged::Tagged,
+    types::{ClusterVersion, Incarnation, NodeToken, ReplicaId, StoreId},
+};
 
 /// A store that missed this many heartbeats counts as silent.
 const HEARTBEATS_MISSED: u32 = 3;
 
 /// A store, as it reports itself and as Prophet knows it.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct StoreInfo {
     /// The store.
     pub id: StoreId,
@@ -24,11 +27,11 @@ pub struct StoreInfo {
     pub raft_address: String,
     /// `host:port` for requests.
     pub client_address: String,
-    /// The newest version that its build knows.
+    /// The newest version that its build knows, or an older one while it [holds an upgrade](Self::held_build).
     pub build: ClusterVersion,
     /// The version of its data folder. No build that does not know it opens the folder.
     pub folder: ClusterVersion,
-    /// Labels for placement.
+    /// The labels of its configuration, for placement.
     pub labels: Vec<(String, String)>,
     /// Bytes of its disk, or what the configuration says.
     pub capacity: u64,
@@ -44,6 +47,61 @@ pub struct StoreInfo {
     pub state: StoreState,
     /// Milliseconds since Prophet's leader heard from it; `None` if it has not since it leads.
     pub heard_ms_ago: Option<u64>,
+    /// While its node holds an upgrade: the newest version that its build knows.
+    pub held_build: Option<ClusterVersion>,
+    /// The version to which an administrator has asked its node to finish a held upgrade.
+    pub finishes_upgrade: Option<ClusterVersion>,
+    /// Where its node serves etcd's clients.
+    pub etcd_port: EtcdPort,
+    /// `etcd.auto-compaction-retention` in whole milliseconds, on a node that serves etcd's clients.
+    pub etcd_retention: Option<Duration>,
+    /// The first id after the cluster's last restore from snapshots, if there was one. Each node repeats the highest
+    /// that it knows, so a new node learns it with its first addresses.
+    pub restored: Option<u64>,
+}
+
+crate::tagged_fields!(StoreInfo {
+    untagged: [
+        id,
+        node,
+        incarnation,
+        name,
+        raft_address,
+        client_address,
+        build,
+        folder,
+        labels,
+        capacity,
+        available,
+        shard_count,
+        leader_count,
+        heartbeat_ms,
+        state,
+        heard_ms_ago,
+        held_build,
+        finishes_upgrade,
+        etcd_port,
+        etcd_retention,
+        restored,
+    ],
+});
+
+impl Default for StoreInfo {
+    fn default() -> StoreInfo {
+        StoreInfo::blank()
+    }
+}
+
+/// A node's port for etcd's clients.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum EtcdPort {
+    /// The node has not said, as none does before [`ClusterVersion::ETCD_MEMBERS`].
+    #[default]
+    Unknown,
+    /// The node has none.
+    Closed,
+    /// Clients reach it at this URL.
+    At(String),
 }
 
 impl StoreInfo {
@@ -57,48 +115,9 @@ impl StoreInfo {
         (&self.name, &self.raft_address)
     }
 
-    /// The label of a node that holds an upgrade. Its value is the newest version that the build knows, while
-    /// [`Self::build`] has an older one. Labels pass through a Prophet of any build.
-    pub const HOLDS: &str = "matrixkv-holds-upgrade";
-
-    /// The label of a node that an administrator has asked to finish the upgrade to this version.
-    pub const FINISHES: &str = "matrixkv-finishes-upgrade";
-
-    /// The label with the URL at which a node serves etcd's clients; empty if it does not.
-    pub const ETCD_URL: &str = "matrixkv-etcd-url";
-
-    /// The label with the milliseconds of `etcd.auto-compaction-retention`, on a node that serves etcd's clients.
-    pub const ETCD_RETENTION: &str = "matrixkv-etcd-retention";
-
-    /// The label with the first id after the cluster's last restore from snapshots. Each node repeats the highest that it
-    /// knows, so a new node learns it with its first addresses.
-    pub const RESTORED: &str = "matrixkv-restored";
-
-    /// The labels of its configuration, without those that a node adds itself.
-    pub fn configured_labels(&self) -> impl Iterator<Item = &(String, String)> {
-        const OWN: [&str; 5] = [
-            StoreInfo::HOLDS,
-            StoreInfo::FINISHES,
-            StoreInfo::ETCD_URL,
-            StoreInfo::ETCD_RETENTION,
-            StoreInfo::RESTORED,
-        ];
-        self.labels.iter().filter(|(name, _)| !OWN.contains(&name.as_str()))
-    }
-
-    /// The value of the label `name`.
-    pub fn label(&self, name: &str) -> Option<&str> {
-        self.labels.iter().find(|(label, _)| label == name).map(|(_, value)| value.as_str())
-    }
-
-    /// The version in the label `name`.
-    pub fn labelled_version(&self, name: &str) -> Option<ClusterVersion> {
-        self.label(name)?.parse().ok().map(ClusterVersion)
-    }
-
     /// The newest version that its build knows, also if it holds an upgrade.
     pub fn true_build(&self) -> ClusterVersion {
-        self.labelled_version(Self::HOLDS).unwrap_or(self.build)
+        self.held_build.unwrap_or(self.build)
     }
 
     /// The time until its next heartbeat.
@@ -135,9 +154,6 @@ pub enum StoreState {
 }
 
 impl StoreState {
-    /// The words with which Prophet refuses a store that is [`Self::Removed`].
-    pub const WAS_REMOVED: &str = "was removed from the cluster by an administrator";
-
     /// Whether the store may not return.
     pub fn is_gone(self) -> bool {
         matches!(self, StoreState::Lost | StoreState::Removed)

@@ -198,23 +198,13 @@ impl ProphetRequest {
     }
 }
 
-/// The reason why Prophet refuses [`ProphetRequest::MayMerge`]. It travels as the text of [`ProphetReply::Refused`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum MergeRefusal {
-    /// The key is inside a shard.
+/// A reason for a refusal of Prophet on which the sender acts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ProphetRefusal {
+    /// An administrator has removed the store that sends the heartbeat.
+    StoreRemoved,
+    /// The key of [`ProphetRequest::MayMerge`] is inside a shard.
     NoBoundary,
-    /// Any other reason, such as the size of the shards.
-    Other,
-}
-
-impl MergeRefusal {
-    /// All releases with merges send and recognize this text.
-    pub(super) const NO_BOUNDARY: &str = "key: no border between two shards is there";
-
-    /// The refusal for a key inside `shard`.
-    pub fn no_boundary(shard: ShardId) -> ProphetReply {
-        ProphetReply::Refused(format!("{}; it is in {shard}", Self::NO_BOUNDARY))
-    }
 }
 
 /// A response of Prophet.
@@ -309,6 +299,8 @@ pub enum ProphetReply {
     LastBackup(Option<u64>),
     /// To [`ProphetRequest::StoreHeartbeatWithRemnants`], if some of their keys are served.
     StoreWithServedKeys(StoreOrders, Vec<ServedKeys>),
+    /// As [`Self::Refused`], with the cause. Since [`ClusterVersion::CAUSES`].
+    RefusedFor(ProphetRefusal, String),
 }
 
 /// The answer to a store's heartbeat.
@@ -387,7 +379,7 @@ pub enum AdminRequest {
 }
 
 /// An operator as administrators see it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OperatorInfo {
     /// The shard.
     pub shard: ShardId,
@@ -399,35 +391,27 @@ pub struct OperatorInfo {
     pub done: u32,
     /// The reason for it.
     pub reason: String,
-    /// How it ended; empty while it runs.
+    /// Its end in words; empty while it runs.
     pub outcome: String,
     /// Milliseconds since it began or ended.
     pub age_ms: u64,
+    /// How it has ended; `None` while it runs. Since [`ClusterVersion::CAUSES`].
+    pub end: Option<OperatorEnd>,
 }
 
-/// The meaning of [`OperatorInfo::outcome`]. `ctl` of all releases reads these texts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OperatorOutcome<'a> {
+crate::tagged_fields!(OperatorInfo { untagged: [shard, kind, steps, done, reason, outcome, age_ms], 1 => end });
+
+/// The ways in which an operator ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum OperatorEnd {
     /// All its steps are done.
     Done,
     /// The membership of its shard has changed in another way than by its steps.
     Overtaken,
     /// Another operator of its shard has begun.
     Replaced,
-    /// It was cancelled, for the reason in this text.
-    Cancelled(&'a str),
-}
-
-impl<'a> OperatorOutcome<'a> {
-    /// Its text.
-    pub const fn text(self) -> &'a str {
-        match self {
-            Self::Done => "done",
-            Self::Overtaken => "cancelled: the membership changed otherwise",
-            Self::Replaced => "replaced by another one",
-            Self::Cancelled(text) => text,
-        }
-    }
+    /// It was cancelled for another reason.
+    Cancelled,
 }
 
 /// A decision about a store, as administrators see it.
@@ -464,4 +448,6 @@ pub enum JoinReply {
     Later(String),
     /// Never: the request contradicts what Prophet knows.
     Refused(String),
+    /// Never: the member of this data folder has left for good. Since [`ClusterVersion::CAUSES`].
+    Removed(String),
 }

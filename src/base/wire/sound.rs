@@ -188,6 +188,7 @@ fn store(store: &StoreInfo) -> bool {
     let StoreInfo { id, capacity, available, shard_count, leader_count, labels, .. } = store;
     let texts = [&store.name, &store.raft_address, &store.client_address];
     let texts = texts.into_iter().chain(labels.iter().flat_map(|(name, value)| [name, value]));
+    let texts = texts.chain(if let super::EtcdPort::At(url) = &store.etcd_port { Some(url) } else { None });
     [id.0, *capacity, *available, *shard_count, *leader_count].into_iter().all(number) && are_short(texts)
 }
 

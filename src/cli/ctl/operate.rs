@@ -26,7 +26,7 @@ use crate::{
     planted,
     text::printable,
     types::Instant,
-    wire::OperatorOutcome,
+    wire::OperatorEnd,
 };
 
 /// The interval at which the cluster is looked at.
@@ -261,12 +261,12 @@ impl<E: Env> Asker<'_, E> {
                             return Looked::End(End::Unknown);
                         }
                         Trace::Open | Trace::Absent => why,
-                        Trace::Ended(outcome) => match OperatorOutcome::parse(&outcome) {
-                            OperatorOutcome::Done => {
+                        Trace::Ended(outcome) => match OperatorEnd::parse(&outcome) {
+                            OperatorEnd::Done => {
                                 print_line!("done; Prophet has changed the shard again since: {why}");
                                 return Looked::End(End::Done);
                             }
-                            OperatorOutcome::Overtaken => return Looked::Overtaken,
+                            OperatorEnd::Overtaken => return Looked::Overtaken,
                             _ => return Looked::End(refused(&format!("{why}: {outcome}"))),
                         },
                     }
@@ -308,7 +308,7 @@ impl<E: Env> Asker<'_, E> {
         let age_max = self.env.now().since(began).as_millis() as u64;
         let ours = recent.into_iter().find(|operator| {
             // The present command replaced an operator of an earlier one.
-            let is_earlier = OperatorOutcome::parse(&operator.outcome) == OperatorOutcome::Replaced;
+            let is_earlier = OperatorEnd::parse(&operator.outcome) == OperatorEnd::Replaced;
             operator.age_ms <= age_max && !is_earlier && operator.kind == "admin" && operator.shard == shard
         });
         ours.map_or(Trace::Absent, |operator| Trace::Ended(operator.outcome))

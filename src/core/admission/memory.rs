@@ -5,16 +5,12 @@ use std::collections::BTreeMap;
 use super::Caller;
 use crate::{
     planted,
+    released::saved_versions::{SavedRefusal, SavedVersions},
     types::{FolderVersion, Incarnation, NodeToken},
 };
 
 /// Folders that are remembered. Further ones are not admitted, since forgetting a folder would let its old copies in.
 const FOLDERS_MAX: usize = 65_536;
-/// The key of a [`Refusal`] among the saved versions. No folder has this token, so older builds never look at it.
-const REFUSAL: NodeToken = NodeToken::NONE;
-
-/// The memory as the address book has it.
-pub type SavedVersions = BTreeMap<NodeToken, FolderVersion>;
 
 /// The reason why this node's folder must not take part.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,11 +24,10 @@ pub enum Refusal {
 impl Refusal {
     /// The refusal that an earlier run has saved. `last_run` is the folder's last incarnation.
     pub fn saved_in(versions: &SavedVersions, last_run: Incarnation) -> Option<Refusal> {
-        Some(match *versions.get(&REFUSAL)? {
-            // Release 0.1.5 does not save who was told, but a refused folder begins no further incarnation.
-            FolderVersion { incarnation: Incarnation::NONE, batch: 0 } => Refusal::GivenUp(last_run),
-            FolderVersion { incarnation: Incarnation::NONE, batch } => Refusal::GivenUp(Incarnation(batch)),
-            FolderVersion { incarnation, .. } => Refusal::OldCopy(incarnation),
+        Some(match versions.refusal? {
+            SavedRefusal::OldCopy(incarnation) => Refusal::OldCopy(incarnation),
+            // A refused folder begins no further incarnation, so its last one was told.
+            SavedRefusal::GivenUp(told) => Refusal::GivenUp(told.unwrap_or(last_run)),
         })
     }
 
@@ -42,10 +37,10 @@ impl Refusal {
         incarnation.number().into()
     }
 
-    fn as_version(self) -> FolderVersion {
+    fn to_save(self) -> SavedRefusal {
         match self {
-            Refusal::OldCopy(incarnation) => FolderVersion { incarnation, batch: 0 },
-            Refusal::GivenUp(told) => FolderVersion { incarnation: Incarnation::NONE, batch: told.0 },
+            Refusal::OldCopy(incarnation) => SavedRefusal::OldCopy(incarnation),
+            Refusal::GivenUp(told) => SavedRefusal::GivenUp(Some(told)),
         }
     }
 }
@@ -66,7 +61,7 @@ pub(super) struct Memory {
 
 impl Memory {
     pub fn new(saved: &SavedVersions, refusal: Option<Refusal>) -> Memory {
-        let others = saved.iter().filter(|(node, _)| **node != REFUSAL);
+        let others = saved.folders.iter();
         Memory { last: others.map(|(&node, &version)| (node, Last { version, is_from_disk: true })).collect(), refusal }
     }
 
@@ -108,11 +103,9 @@ impl Memory {
     }
 
     pub fn to_save(&self) -> SavedVersions {
-        let mut versions: SavedVersions = self.last.iter().map(|(node, last)| (*node, last.version)).collect();
-        planted!(RoundSavedVersions, versions.values_mut().for_each(|version| version.batch -= version.batch % 256));
-        if let Some(refusal) = self.refusal {
-            versions.insert(REFUSAL, refusal.as_version());
-        }
-        versions
+        let mut folders = BTreeMap::new();
+        folders.extend(self.last.iter().map(|(node, last)| (*node, last.version)));
+        planted!(RoundSavedVersions, folders.values_mut().for_each(|version| version.batch -= version.batch % 256));
+        SavedVersions { folders, refusal: self.refusal.map(Refusal::to_save) }
     }
 }

@@ -14,23 +14,21 @@
 //! `tests/core/admission` searches for violations. `raft::group::fork` catches copies against which no node knows
 //! anything, and docs/reference/guarantees.md has the limits that remain.
 
-mod greeting;
 mod memory;
 mod older_builds;
 mod versions;
 
 use std::{collections::BTreeMap, time::Duration};
 
-pub use memory::{Refusal, SavedVersions};
+pub use crate::released::saved_versions::SavedVersions;
+pub use memory::Refusal;
 pub use versions::{append, holds};
 
-use self::{
-    greeting::{Greeting, challenge_me, challenge_of, proof},
-    memory::Memory,
-};
+use self::memory::Memory;
 use crate::{
     log, planted,
     probe::probe,
+    released::greeting::{Greeting, challenge_me, challenge_of, proof},
     types::{CallId, ClusterVersion, FolderVersion, Incarnation, Instant, NodeToken, StoreId},
     wire::{Body, Response},
 };

@@ -4,9 +4,10 @@
 
 use std::time::Duration;
 
-use super::{Admission, Caller, Contact, Opinion, Standing, greeting::challenge_of, memory::Last};
+use super::{Admission, Caller, Contact, Opinion, Standing, memory::Last};
 use crate::{
     probe::probe,
+    released::greeting::challenge_of,
     types::ClusterVersion,
     wire::{Body, ProphetRequest, Request},
 };

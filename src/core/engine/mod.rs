@@ -55,7 +55,6 @@ pub use repair::{
 pub(crate) use table_keys::{entry_key, shard_key};
 pub use table_keys::{group_key, log_key, shard_of, stage_key};
 pub use tables::Table;
-pub use tree::backend::ZEROED;
 pub use tree::index::Flagged;
 pub use value_log::row_hash;
 pub(crate) use value_log::{Glimpse, Outline};

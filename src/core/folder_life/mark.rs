@@ -27,6 +27,14 @@ pub struct FileFault {
     pub shard: Option<ShardId>,
 }
 
+impl FileFault {
+    /// The error in a line of the file.
+    pub fn parse(line: &str) -> FileFault {
+        let (fault, is_zeroed, shard) = crate::released::sentences::parse_damage_line(line);
+        FileFault { line: line.into(), fault, is_zeroed, shard }
+    }
+}
+
 /// The content of `store.damaged`: the errors that have ended runs of the node, a line each, the last one first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Mark(Vec<FileFault>);

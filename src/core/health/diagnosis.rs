@@ -6,12 +6,12 @@ use std::{
 };
 
 use super::{
-    Answer, Contact, Leader, MemberAnswer, Observed, ObservedStore, RollCall, ShardCounts, code_by_words, list,
-    shards::Seen,
+    Answer, Contact, Leader, MemberAnswer, Observed, ObservedStore, RollCall, ShardCounts, list, shards::Seen,
 };
 use crate::{
     config::ClusterSettings,
     planted,
+    released::sentences::code_by_words,
     types::{KeyRange, ShardId, StoreId, brief},
     wire::{DiskReport, Health, HotKey, Leaderless, LongLock, Note, Problem, ProblemCode, Severity, StoreInfo},
 };

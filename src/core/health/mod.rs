@@ -10,7 +10,6 @@ mod nodes;
 mod outage_log;
 mod places;
 mod rejoin;
-mod released;
 mod roll_call;
 mod shards;
 mod upgrade;
@@ -21,15 +20,14 @@ use std::{
 };
 
 use crate::{
+    released::sentences::IN_SERVICE,
     types::{Peer, Shard, ShardId, StoreId},
     wire::{Health, Problem, ProblemCode, Severity, StoreInfo, StoreState},
 };
 
-use self::released::LinkFailure;
 pub use self::{
     diagnosis::Diagnosis,
     outage_log::OutageLog,
-    released::code_by_words,
     roll_call::{Answer, MemberAnswer, RollCall},
 };
 
@@ -39,9 +37,6 @@ const NAMES_MAX: usize = 5;
 /// A group with fewer voters cannot lose one.
 pub const REDUNDANT: usize = 3;
 
-/// The words for a node that answers at the address of another one, and is no store yet.
-pub const NEW_FOLDER: &str = "one with a new data folder";
-
 /// The remedy for nodes that have each founded a cluster.
 pub const JOIN_CLUSTERS: &str = "clusters never merge. Choose the one that stays, and `matrixkv ctl backup` each other \
     one. Then stop its nodes, move their data folders away and start them again, so that they join. `matrixkv ctl \
@@ -50,12 +45,6 @@ pub const JOIN_CLUSTERS: &str = "clusters never merge. Choose the one that stays
 /// The remedy for nodes that ignore each other.
 pub const COMPARE_FOLDERS: &str =
     "if it lasts, stop the node that runs on a copy or was given up, and keep its folder; see docs/reference/copies.md";
-
-/// Ends the remedy of each notice about zones, which `ctl drain` and `--can-stop` show too.
-const ZONES_HELP: &str = "see location-labels in docs/reference/scheduling.md";
-
-/// Ends the problem of shards with too few replicas, unless the names of missing stores follow.
-const IN_SERVICE: &str = "replicas in service";
 
 /// The state of a repair without a leader of Prophet that could begin it.
 const UNREPAIRED: &str = "nothing is repaired until Prophet has a leader that knows the cluster";
@@ -116,6 +105,8 @@ pub struct Observed {
 struct Findings {
     /// The reason why a store does not answer.
     causes: BTreeMap<StoreId, String>,
+    /// The stores at whose address a node answers that has a new data folder, and is no store yet.
+    new_folders: BTreeSet<StoreId>,
     /// The reason why Prophet does not answer.
     prophet_cause: Option<String>,
     problems: Vec<Problem>,
@@ -192,8 +183,8 @@ impl Observed {
         self.health_with(Findings::default())
     }
 
-    fn health_with(&self, Findings { causes, prophet_cause, problems: more }: Findings) -> Health {
-        let shards = [self.unavailable(&causes), self.leaderless(), self.prophet(prophet_cause), self.short()];
+    fn health_with(&self, Findings { causes, new_folders, prophet_cause, problems: more }: Findings) -> Health {
+        let shards = [self.unavailable(&new_folders), self.leaderless(), self.prophet(prophet_cause), self.short()];
         let shards = shards.into_iter().flatten();
         let members = self.members.iter().filter_map(|(name, contact)| self.member(name, *contact));
         let stores = self.stores.values().flat_map(|store| {
@@ -228,7 +219,7 @@ impl Observed {
         self.usable().find(|new| new.info.seat() == old.info.seat())
     }
 
-    fn unavailable(&self, causes: &BTreeMap<StoreId, String>) -> Option<Problem> {
+    fn unavailable(&self, new_folders: &BTreeSet<StoreId>) -> Option<Problem> {
         let Troubled { count, missing, .. } = &self.shards.unavailable;
         let what = format!(
             "{count} of {} shards can be neither read nor written: too few replicas are in service. Missing are those \
@@ -239,10 +230,7 @@ impl Observed {
         // Without Prophet a node may not have heard of a store that is new.
         let is_given_up = |store| !matches!(self.leader, Leader::Silent(_)) && !self.stores.contains_key(store);
         // Without Prophet a node with a new folder cannot become a store.
-        let has_new_folder = |store: &StoreId| {
-            let failure = causes.get(store).map(|why| LinkFailure::parse(why));
-            self.successor(*store).is_some() || failure == Some(LinkFailure::NewFolder)
-        };
+        let has_new_folder = |store: &StoreId| self.successor(*store).is_some() || new_folders.contains(store);
         let recover;
         let (under_way, remedy) = if missing.iter().any(is_given_up) {
             (
@@ -590,6 +578,7 @@ mod tests {
             heartbeat_ms: 1000,
             state: StoreState::Up,
             heard_ms_ago: None,
+            ..StoreInfo::default()
         };
         ObservedStore { info, contact, replicas: if node < 3 { 2 } else { 0 }, quarantined: 0 }
     }
@@ -657,8 +646,8 @@ mod tests {
     #[test]
     fn new_folders_need_a_recovery_without_prophet_too() {
         let cluster = observed([SILENT(9), SILENT(9), Contact::Answers, Contact::Answers], Leader::Silent(None));
-        let causes = [1, 2].map(|id| (StoreId(id), format!("another node answers there: {NEW_FOLDER}"))).into();
-        let problems = cluster.health_with(Findings { causes, ..Findings::default() }).problems;
+        let new_folders = [1, 2].map(StoreId).into();
+        let problems = cluster.health_with(Findings { new_folders, ..Findings::default() }).problems;
         assert!(problems[0].remedy.contains("as damaged, `matrixkv ctl recover 1 2`"), "{problems:?}");
     }
 

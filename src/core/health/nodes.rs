@@ -7,8 +7,7 @@ use std::{
 };
 
 use super::{
-    Answer, COMPARE_FOLDERS, Findings, JOIN_CLUSTERS, Leader, LinkFailure, MemberAnswer, REDUNDANT, RollCall, list,
-    shards::Seen,
+    Answer, COMPARE_FOLDERS, Findings, JOIN_CLUSTERS, Leader, MemberAnswer, REDUNDANT, RollCall, list, shards::Seen,
 };
 use crate::{
     types::{ShardId, StoreId},
@@ -40,7 +39,9 @@ impl RollCall {
             let (address, why) = self.unreachable.iter().find(|(address, _)| *address == info.client_address)?;
             Some((*id, format!("{address}: {why}")))
         });
-        Findings { causes: causes.collect(), prophet_cause: self.prophet_cause.clone(), problems }
+        let replaced = self.stores.iter().filter(|(_, (info, _))| self.new_folders.contains(&info.client_address));
+        let new_folders = replaced.map(|(id, _)| *id).collect();
+        Findings { causes: causes.collect(), new_folders, prophet_cause: self.prophet_cause.clone(), problems }
     }
 
     /// Each node that has answered, once: an old store has the address of its successor.
@@ -70,11 +71,10 @@ impl RollCall {
         let unreached = stores.chain(members).filter(|(name, _)| !is_renewed(name)).filter_map(|(name, address)| {
             let (callers, why) = callers.get(address.as_str())?;
             let what = format!("{} cannot reach {name} at {address}: {why}", list(&Vec::from_iter(callers)));
-            let remedy = match LinkFailure::parse(why) {
-                LinkFailure::NewFolder => {
-                    "its old folder is lost, or was set aside as damaged; if this lasts, see docs/disasters.md"
-                }
-                LinkFailure::Other => CHECK_NETWORK,
+            let remedy = if nodes.iter().any(|node| node.new_folders.contains(address)) {
+                "its old folder is lost, or was set aside as damaged; if this lasts, see docs/disasters.md"
+            } else {
+                CHECK_NETWORK
             };
             Some(problem(ProblemCode::LinkBroken, Severity::Risk, what, remedy))
         });
@@ -221,7 +221,12 @@ fn noted(nodes: &[&Checkup]) -> Vec<Problem> {
                     COMPARE_FOLDERS,
                 ),
                 Note::Doubt => problem(ProblemCode::Configuration, Severity::Notice, format!("on {names}: {text}"), ""),
-                Note::NotRejoined | Note::NotReady | Note::Alone | Note::Console | Note::RestoreWaits => continue,
+                Note::ProtectedMode
+                | Note::NotRejoined
+                | Note::NotReady
+                | Note::Alone
+                | Note::Console
+                | Note::RestoreWaits => continue,
             });
         }
     }
@@ -229,9 +234,8 @@ fn noted(nodes: &[&Checkup]) -> Vec<Problem> {
 }
 
 fn protected(nodes: &[&Checkup]) -> Option<Problem> {
-    let entry = Checkup::protected_mode();
     let names: BTreeSet<_> =
-        nodes.iter().filter(|node| node.unreachable.contains(&entry)).map(|node| &node.name).collect();
+        nodes.iter().filter(|node| node.note(Note::ProtectedMode).is_some()).map(|node| &node.name).collect();
     let what =
         format!("protected mode on {}: only loopback and private addresses may connect", list(&Vec::from_iter(&names)));
     let remedy = "nothing on a network that you trust; otherwise add certificates, see docs/security.md";

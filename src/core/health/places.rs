@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{RollCall, ZONES_HELP, list, shards::Seen};
+use super::{RollCall, list, shards::Seen};
 use crate::{
     config::ClusterSettings,
+    released::sentences::ZONES_HELP,
     types::{ShardId, StoreId},
     wire::{Problem, ProblemCode, Severity, SlowCause, SlowStore, StoreInfo, StoreState},
 };

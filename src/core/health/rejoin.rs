@@ -125,7 +125,7 @@ mod tests {
             let (id, name, node) = (info.id, info.name.clone(), info.node);
             let (led, leaderless, quarantined, neighbours) = Default::default();
             let store = Some(StoreCheckup { id, led, leaderless, quarantined, neighbours, available: None });
-            let node = Checkup { name, node, runs_prophet: false, store, unreachable: vec![], certificate_left: None };
+            let node = Checkup { name, node, store, ..Checkup::default() };
             (id, (info, Answer::Checkup(Box::new(node))))
         };
         let peers = [2, 3].map(|id| Peer { replica: ReplicaId(id), store: StoreId(id), role: PeerRole::Voter }).into();
@@ -140,6 +140,7 @@ mod tests {
             unreachable: Vec::new(),
             disks: Default::default(),
             slow: Vec::new(),
+            new_folders: vec![],
         }
     }
 
@@ -172,7 +173,7 @@ mod tests {
             let mut call = call();
             for ((_, answer), note) in call.stores.values_mut().skip(1).zip(notes) {
                 let Answer::Checkup(node) = answer else { unreachable!() };
-                node.unreachable.push(note.entry(""));
+                node.notes.push(note.entry(""));
             }
             call.diagnose().must_stand_in(OWN)
         };

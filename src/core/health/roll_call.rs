@@ -47,6 +47,8 @@ pub struct RollCall {
     pub routes: Vec<ShardRoute>,
     /// The addresses that the asking node cannot reach, each with the cause.
     pub unreachable: Vec<(String, String)>,
+    /// Those of these addresses at which a node answers that has a new data folder, and is no store yet.
+    pub new_folders: Vec<String>,
     /// The reports of the stores on their disks. A cluster with older builds has none.
     pub disks: BTreeMap<StoreId, DiskReport>,
     /// The stores that Prophet holds for slow.

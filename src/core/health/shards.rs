@@ -157,6 +157,7 @@ mod tests {
             unreachable: Vec::new(),
             disks: BTreeMap::new(),
             slow: Vec::new(),
+            new_folders: vec![],
         }
     }
 
@@ -194,6 +195,7 @@ mod tests {
             store: Some(own),
             unreachable: vec![],
             certificate_left: None,
+            ..Checkup::default()
         };
         call.stores.insert(id, (info, Answer::Checkup(Box::new(checkup))));
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{Contact, Observed, ObservedStore};
-use crate::wire::{Problem, ProblemCode, Severity, StoreInfo};
+use crate::wire::{Problem, ProblemCode, Severity};
 
 impl Observed {
     /// Nodes with an older build than the others.
@@ -43,5 +43,5 @@ impl Observed {
 }
 
 fn holds(store: &ObservedStore) -> bool {
-    store.info.labelled_version(StoreInfo::HOLDS).is_some()
+    store.info.held_build.is_some()
 }

@@ -61,7 +61,7 @@ impl Prophet {
                     let shards: Vec<_> = self.leader.view().operators.on(store).map(|(shard, _)| shard).collect();
                     planted!(PromoteOnRemovedStore, let shards = Vec::new());
                     for shard in shards {
-                        self.leader.view_mut().operators.end(shard, "cancelled: its store is being removed", self.now);
+                        self.leader.view_mut().operators.cancel(shard, "its store is being removed", self.now);
                     }
                 }
                 self.propose_for_admin(ticket, &Command::SetStoreState { store, state })
@@ -321,7 +321,7 @@ impl Prophet {
         let leader = heartbeat.route.leader.map_or_else(|| "no replica".into(), |leader| self.name_of(leader.store));
         let mut lines = vec![format!("{shard} has {}, and is led by {leader}", indicatif::HumanBytes(heartbeat.size))];
         if let Some(operator) = self.leader.view().operators.get(shard) {
-            let info = operator.describe(shard, "", 0);
+            let info = operator.describe(shard, 0);
             let next = &info.steps[operator.done.min(info.steps.len() - 1)];
             lines.push(format!("operator {} ({}): {} is next", info.kind, info.reason, next));
         }

@@ -16,7 +16,7 @@ use crate::{
     probe::probe,
     threshold::{Threshold, threshold},
     types::{Fact, Peer, PeerRole, ReplicaId, ShardId, StoreId},
-    wire::{OperatorOutcome, ShardOrder, ShardStep, StoreInfo, StoreState},
+    wire::{OperatorEnd, ShardOrder, ShardStep, StoreInfo, StoreState},
 };
 
 /// A new leader waits for heartbeats of this part of the stores and shards before it moves anything.
@@ -67,7 +67,7 @@ impl Prophet {
         if let Some(outcome) = view.operators.observe(heartbeat, self.now) {
             self.log_decision(format!("{shard}: operator {}", outcome.text()));
             // The checkers find Prophet's own goals again, but they know nothing of a command.
-            if outcome == OperatorOutcome::Overtaken
+            if outcome == OperatorEnd::Overtaken
                 && let Some(goal) = goal
             {
                 self.decide_again(shard, goal);
@@ -234,7 +234,7 @@ impl Prophet {
             self.leader.view().operators.running().filter(|(shard, operator)| self.weakens(**shard, operator));
         for shard in weakening.map(|(shard, _)| *shard).collect::<Vec<_>>() {
             // The shard has a voter too many then, and a checker removes the one that is down.
-            self.leader.view_mut().operators.end(shard, "cancelled: the store of another voter is down", self.now);
+            self.leader.view_mut().operators.cancel(shard, "the store of another voter is down", self.now);
         }
         let Some(meta) = self.group.machine() else { return };
         let in_use = |store| meta.stores().get(&store).is_some_and(|store| store.state == StoreState::Up);
@@ -245,15 +245,13 @@ impl Prophet {
             self.leader.view().is_alive(store, self.now)
         };
         operators.expire(self.now, catch_up, |shard, peer| match peer {
-            peer if !in_use(peer.store) => Some("cancelled: the target store is not in use any more"),
+            peer if !in_use(peer.store) => Some("the target store is not in use any more"),
             // The store cannot tell the quarantined replica from the new one until the old one is gone.
-            peer if self.leader.view().is_quarantined_known(shard, peer) => {
-                Some("cancelled: its new replica is quarantined")
-            }
+            peer if self.leader.view().is_quarantined_known(shard, peer) => Some("its new replica is quarantined"),
             // The new replica carries nothing yet. Another store is quicker than waiting for this one.
-            peer if !is_heard(peer.store) => Some("cancelled: the target store is silent"),
+            peer if !is_heard(peer.store) => Some("the target store is silent"),
             // A checker may remove it then, and the shard is free for another operator.
-            peer if self.is_silent(shard, peer.replica) => Some("cancelled: its new replica is silent"),
+            peer if self.is_silent(shard, peer.replica) => Some("its new replica is silent"),
             _ => None,
         });
         self.leader.view_mut().operators = operators;

@@ -51,7 +51,7 @@ impl Prophet {
             });
         }
         if meta.is_folder_removed(member.node) {
-            return Some(JoinReply::Refused(JoinReply::WAS_REMOVED.into()));
+            return Some(JoinReply::removed());
         }
         let members = meta.members();
         if let Some(known) = members.iter().find(|known| known.name == member.name) {

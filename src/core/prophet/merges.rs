@@ -14,7 +14,7 @@ use crate::{
     probe::probe,
     threshold::{Threshold, threshold},
     types::{ClusterVersion, PeerRole, Shard, ShardId, StoreId},
-    wire::{BoundaryOrder, Leaderless, MergeRefusal, ProphetReply, ShardHeartbeat},
+    wire::{BoundaryOrder, Leaderless, ProphetReply, ShardHeartbeat},
 };
 
 /// Shards that take part in merges at once.
@@ -133,7 +133,7 @@ impl Prophet {
             return ProphetReply::Later("Prophet waits for the heartbeats of shards".into());
         };
         if right.range.start != key || key.is_empty() {
-            return MergeRefusal::no_boundary(right.id);
+            return ProphetReply::no_boundary(right.id);
         }
         let capacity = meta.settings().shard_capacity;
         match self.pair(right) {

@@ -16,11 +16,9 @@ use super::by_store::ByStore;
 use crate::{
     probe::probe,
     types::{Fact, Instant, Peer, PeerRole, ShardId, StoreId},
-    wire::{OperatorInfo, OperatorOutcome, ShardHeartbeat, ShardOrder, ShardStep},
+    wire::{OperatorEnd, OperatorInfo, ShardHeartbeat, ShardOrder, ShardStep},
 };
 
-/// The outcome of an operator whose steps are all done.
-const DONE: &str = OperatorOutcome::Done.text();
 /// Ended operators that are remembered.
 const RECENT_MAX: usize = 256;
 
@@ -133,16 +131,17 @@ impl Operator {
         self.steps.iter().map(|(ShardStep::Put(peer) | ShardStep::Remove(peer) | ShardStep::Lead(peer))| peer.store)
     }
 
-    /// The operator as administrators see it.
-    pub fn describe(&self, shard: ShardId, outcome: &str, age_ms: u64) -> OperatorInfo {
+    /// The operator as administrators see it while it runs.
+    pub fn describe(&self, shard: ShardId, age_ms: u64) -> OperatorInfo {
         OperatorInfo {
             shard,
             kind: self.kind.to_string(),
             steps: self.steps.iter().map(describe).collect(),
             done: self.done as u32,
             reason: self.reason.clone(),
-            outcome: outcome.into(),
+            outcome: String::new(),
             age_ms,
+            end: None,
         }
     }
 }
@@ -175,7 +174,7 @@ pub struct Operators {
     /// Their shards under the stores that their steps name.
     by_store: ByStore,
     counts: BTreeMap<Kind, u64>,
-    recent: VecDeque<(ShardId, Operator, String, Instant)>,
+    recent: VecDeque<(OperatorInfo, Instant)>,
     begun: u64,
     /// Ended since the last [`Self::take_ended`].
     ended: Vec<Fact>,
@@ -220,7 +219,7 @@ impl Operators {
     /// Starts an operator. An earlier one of the shard ends.
     pub fn start(&mut self, shard: ShardId, operator: Operator, now: Instant) {
         assert!(!operator.steps.is_empty(), "an operator does something");
-        self.end(shard, OperatorOutcome::Replaced.text(), now);
+        self.end(shard, OperatorEnd::Replaced, None, now);
         self.by_store.add(shard, operator.stores());
         *self.counts.entry(operator.kind).or_default() += 1;
         self.running.insert(shard, operator);
@@ -228,25 +227,31 @@ impl Operators {
     }
 
     /// Compares the shard's operator with a heartbeat. Gives its outcome if it ended.
-    pub fn observe(&mut self, heartbeat: &ShardHeartbeat, now: Instant) -> Option<OperatorOutcome<'static>> {
+    pub fn observe(&mut self, heartbeat: &ShardHeartbeat, now: Instant) -> Option<OperatorEnd> {
         let shard = heartbeat.route.shard.id;
         let outcome = match self.running.get_mut(&shard)?.observe(heartbeat, now) {
             Progress::Runs => return None,
-            Progress::Finished => OperatorOutcome::Done,
-            Progress::Overtaken => OperatorOutcome::Overtaken,
+            Progress::Finished => OperatorEnd::Done,
+            Progress::Overtaken => OperatorEnd::Overtaken,
         };
-        self.end(shard, outcome.text(), now);
+        self.end(shard, outcome, None, now);
         Some(outcome)
     }
 
-    /// Ends the operator of `shard`.
-    pub fn end(&mut self, shard: ShardId, outcome: &str, now: Instant) {
+    /// Cancels the operator of `shard`, for the reason `why`.
+    pub fn cancel(&mut self, shard: ShardId, why: &str, now: Instant) {
+        self.end(shard, OperatorEnd::Cancelled, Some(why), now);
+    }
+
+    fn end(&mut self, shard: ShardId, end: OperatorEnd, why: Option<&str>, now: Instant) {
         let Some(operator) = self.running.remove(&shard) else { return };
         self.by_store.remove(shard, operator.stores());
         *self.counts.entry(operator.kind).or_default() -= 1;
-        probe!(Membership, outcome != DONE && operator.done > 0, "an operator is cancelled between two of its steps");
-        self.ended.push(Fact::OperatorEnded { kind: operator.kind.name(), is_done: outcome == DONE });
-        self.recent.push_front((shard, operator, outcome.into(), now));
+        let is_done = end == OperatorEnd::Done;
+        probe!(Membership, !is_done && operator.done > 0, "an operator is cancelled between two of its steps");
+        self.ended.push(Fact::OperatorEnded { kind: operator.kind.name(), is_done });
+        let outcome = why.map_or_else(|| end.text().into(), |why| format!("{}: {why}", end.text()));
+        self.recent.push_front((OperatorInfo { outcome, end: Some(end), ..operator.describe(shard, 0) }, now));
         self.recent.truncate(RECENT_MAX);
     }
 
@@ -259,12 +264,12 @@ impl Operators {
     ) {
         let judge = |shard: ShardId, operator: &Operator| match operator.puts().and_then(|peer| is_lost(shard, peer)) {
             Some(why) => Some(why),
-            None if now.since(operator.step_since) > operator.patience(catch_up) => Some("cancelled: not done in time"),
+            None if now.since(operator.step_since) > operator.patience(catch_up) => Some("not done in time"),
             None => None,
         };
         let over = self.running.iter().filter_map(|(shard, operator)| Some((*shard, judge(*shard, operator)?)));
-        for (shard, outcome) in over.collect::<Vec<_>>() {
-            self.end(shard, outcome, now);
+        for (shard, why) in over.collect::<Vec<_>>() {
+            self.cancel(shard, why, now);
         }
     }
 
@@ -281,9 +286,8 @@ impl Operators {
     /// Running and recent operators as administrators see them.
     pub fn describe(&self, now: Instant) -> (Vec<OperatorInfo>, Vec<OperatorInfo>) {
         let age = |since| now.since(since).as_millis() as u64;
-        let running = self.running.iter().map(|(shard, operator)| operator.describe(*shard, "", age(operator.since)));
-        let recent = self.recent.iter();
-        let recent = recent.map(|(shard, operator, outcome, at)| operator.describe(*shard, outcome, age(*at)));
+        let running = self.running.iter().map(|(shard, operator)| operator.describe(*shard, age(operator.since)));
+        let recent = self.recent.iter().map(|(operator, at)| OperatorInfo { age_ms: age(*at), ..operator.clone() });
         (running.collect(), recent.collect())
     }
 }

@@ -206,14 +206,14 @@ impl Prophet {
                 info.id, info.incarnation
             ));
         }
+        let version = self.meta().expect("checked by request").version();
         match known.state {
-            StoreState::Removed => {
-                return ProphetReply::Refused(format!("{} {}", info.id, StoreState::WAS_REMOVED));
-            }
+            // A store that was removed before an upgrade may return with its old build, which knows no later variant.
+            StoreState::Removed if info.build < version => return ProphetReply::store_removed(info.id).without_cause(),
+            StoreState::Removed => return ProphetReply::store_removed(info.id),
             StoreState::Lost => return ProphetReply::Refused(given_up(&info)),
             StoreState::Up | StoreState::Down | StoreState::Draining => {}
         }
-        let version = self.meta().expect("checked by request").version();
         if let Some(why) = too_old(info.build, version) {
             return ProphetReply::Refused(why);
         }

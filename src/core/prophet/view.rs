@@ -172,7 +172,7 @@ impl ClusterView {
     pub(super) fn forget_shard(&mut self, shard: ShardId, now: Instant) {
         self.shards_heard.remove(&shard);
         self.blocked.remove(&shard);
-        self.operators.end(shard, "cancelled: the shard was merged", now);
+        self.operators.cancel(shard, "the shard was merged", now);
         let Some(last) = self.shards.remove(&shard) else { return };
         self.held.remove(shard, stores(&last.route));
         self.led.remove(shard, last.route.leader.map(|leader| leader.store));

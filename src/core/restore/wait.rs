@@ -231,8 +231,7 @@ impl Wait {
         let first_id =
             self.reports().map(|report| report.last_id).chain(replicas).fold(knowledge.stamp(), u64::max) + IDS_SKIPPED;
         for store in &mut knowledge.stores {
-            store.labels.retain(|(name, _)| name != StoreInfo::RESTORED);
-            store.labels.push((StoreInfo::RESTORED.into(), first_id.to_string()));
+            store.restored = Some(first_id);
         }
         let survivor = MemberInfo { id: ReplicaId(first_id), voter: true, ..survivor.clone() };
         RestorePlan { name: self.name.clone(), survivor, knowledge, losses: losses(&participants) }

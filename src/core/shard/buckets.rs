@@ -112,7 +112,7 @@ pub(super) fn remember(writes: &mut RecentWrites, bucket: Option<&mut Bucket>, i
 }
 
 fn busy(millis: u64) -> Reply {
-    Reply::KeyIsBusy(BusyKey { seconds: millis.div_ceil(1000) }.to_string())
+    Reply::KeyIsBusy(BusyKey { seconds: millis.div_ceil(1000) })
 }
 
 #[cfg(test)]
@@ -143,7 +143,7 @@ mod tests {
         }
 
         /// The version of the write with the id `number`, or its refusal.
-        fn write(&mut self, number: u64, may_spill: bool) -> Result<u64, String> {
+        fn write(&mut self, number: u64, may_spill: bool) -> Result<u64, BusyKey> {
             let put = Write { detail: WriteDetail::Version, ..Write::plain("k".into(), Edit::Put("v".into())) };
             let mut write = put.once(&number.to_be_bytes());
             write.id = write.id.map(|id| id.spilling(may_spill));
@@ -171,7 +171,7 @@ mod tests {
     fn a_full_row_from_before_the_upgrade_keeps_its_ids_and_spills() {
         let mut rig = Rig::with(256, false);
         rig.machine.time += 100_500;
-        assert!(rig.write(256, false).unwrap_err().contains("for another 500 s"));
+        assert_eq!(rig.write(256, false), Err(BusyKey { seconds: 500 }));
         assert_eq!([256, 3, 256].map(|number| rig.write(number, true)), [257, 4, 257].map(Ok));
     }
 

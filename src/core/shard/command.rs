@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::Sums;
 use crate::{
     types::{Epoch, KeyRange, Peer, ReplicaId, Shard, ShardId},
-    wire::{Frozen, LockOwner, RangeAnswer, TxnAnswer, TxnOp, Write, Written},
+    wire::{BusyKey, Frozen, LockOwner, RangeAnswer, StaleNumber, TxnAnswer, TxnOp, Write, Written},
 };
 
 /// A replicated command. Its encoding carries a version byte; an unknown one stops the replica instead of being
@@ -134,7 +134,9 @@ pub enum Reply {
     /// Nothing changed, because the proposer knew an older membership or range. The current descriptor.
     StaleEpoch(Shard),
     /// Nothing changed, because the key remembers as many writes as it can.
-    KeyIsBusy(String),
+    KeyIsBusy(BusyKey),
+    /// Nothing changed, because the session may have used this number before.
+    StaleNumber(StaleNumber),
     /// Nothing changed, because this key is locked by this transaction.
     Locked(Bytes, LockOwner),
     /// The result of a step of a transaction.

@@ -22,7 +22,7 @@ use crate::{
     probe::probe,
     raft::GroupRow,
     types::{KeyRange, Order, ShardId},
-    wire::{LockOwner, ScanDetail, Seen, TxnId, WriteId, decode},
+    wire::{LockOwner, ScanDetail, Seen, TxnId, WriteId},
 };
 
 /// No read finds a key that expired more than so many milliseconds ago. Without this margin each read of a shard in
@@ -111,7 +111,7 @@ impl<'a> ShardView<'a> {
         }
         let machine = self.machine.get_or_init(|| {
             let row = GroupRow::read(self.view, self.shard)?.filter(GroupRow::is_initialised);
-            row.map(|row| Ok((row.applied, decode(&row.machine)?))).transpose()
+            row.map(|row| Ok((row.applied, KvMachine::decode(&row.machine)?))).transpose()
         });
         Ok(machine.as_ref().map_err(Clone::clone)?.as_ref().map(|(applied, machine)| (*applied, machine)))
     }

@@ -1,7 +1,7 @@
 //! The state of a shard. Writes, changes of its members and splits have files of their own.
 
 use bytes::Bytes;
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
@@ -17,6 +17,7 @@ use crate::{
     engine::{Batch, EngineError, Table, View},
     planted,
     probe::{self, probe},
+    tagged::Tagged,
     threshold::{Threshold, threshold},
     types::{Cause, KeyRange, Peer, RowChange, RowState, Shard, ShardId},
     wire::{Changed, Happened},
@@ -30,13 +31,8 @@ const LOSS_BIT: u32 = 44;
 /// some seeds begin with high revisions, and with clocks that lie far apart.
 const FIRST_AGE: Threshold<u64> = threshold!("first-shard-age", 0);
 
-/// Reads a field of a row that may end before it.
-fn zero_if_missing<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(row: D) -> Result<T, D::Error> {
-    Ok(T::deserialize(row).unwrap_or_default())
-}
-
 /// The state of one replica: its descriptor, and sums over its rows.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KvMachine {
     pub(super) shard: Shard,
     /// Of all rows in the range.
@@ -44,52 +40,64 @@ pub struct KvMachine {
     pub(super) preparation: Option<Preparation>,
     /// Grows with each write. A value's version is the revision of its write.
     pub(crate) revision: u64,
-    /// The time of the shard in milliseconds: the latest that an applied entry had. Zero until a key gets a TTL:
-    /// then there is no field, as older builds have it.
-    #[serde(deserialize_with = "zero_if_missing")]
+    /// The time of the shard in milliseconds: the latest that an applied entry had. Zero until a key gets a TTL.
     pub(super) time: u64,
-    /// A transaction with a number up to this one gets no new primary lock here. The number is zero while `time` is
-    /// zero, and then it is not stored.
-    #[serde(deserialize_with = "zero_if_missing")]
+    /// A transaction with a number up to this one gets no new primary lock here.
     pub(super) fence: u64,
-    #[serde(deserialize_with = "zero_if_missing")]
+    /// The state of merges and of deleted ranges, absent until a shard has had either or a pinned boundary.
     pub(super) tail: Option<Box<Tail>>,
-    #[serde(deserialize_with = "zero_if_missing")]
+    /// The summary of the client sessions, whose entries have rows of their own.
     pub(super) sessions: Sessions,
     /// The entries of `sessions`, only while the machine travels in a snapshot, a split or a merge.
-    #[serde(deserialize_with = "zero_if_missing")]
     pub(super) packed_sessions: SessionTable,
-    #[serde(deserialize_with = "zero_if_missing")]
+    /// The summary of the results that retries of transactions get, which have rows of their own.
     pub(super) replays: Replays,
-    /// The entries of `replays`, likewise.
-    #[serde(deserialize_with = "zero_if_missing")]
+    /// The entries of `replays`, only while the machine travels.
     pub(super) packed_replays: ReplayTable,
-    #[serde(skip)]
+
+    // The fields from here on are not in the row.
     pub(super) removals: Removals,
-    #[serde(skip)]
     pub(super) commits: Commits,
     /// Whether a command had a time since the last call of `take_is_timed`.
-    #[serde(skip)]
     pub(super) is_timed: bool,
     /// Bytes of the rows that were read since the last call of `take_bytes_read`.
-    #[serde(skip)]
     pub(super) bytes_read: u64,
     /// Bytes of the rows that transactions may have copied since that call, which ends each entry.
-    #[serde(skip)]
     pub(super) entry_bytes: u64,
     /// Events since the last call of `take_events`.
-    #[serde(skip)]
     pub(super) events: Vec<Event>,
     /// Changes of rows since the last call of `take_changes`.
-    #[serde(skip)]
     pub(super) changes: Vec<RowChange>,
     /// The range that a command has deleted since the last call of `take_deleted_range`.
-    #[serde(skip)]
     pub(super) deleted_range: Option<KeyRange>,
     /// Changes of values since the last call of `take_news`.
-    #[serde(skip)]
     pub(super) news: Vec<Changed>,
 }
+
+crate::tagged_fields!(KvMachine {
+    untagged: [
+        shard,
+        sums,
+        preparation,
+        revision,
+        time,
+        fence,
+        tail,
+        sessions,
+        packed_sessions,
+        replays,
+        packed_replays,
+        removals,
+        commits,
+        is_timed,
+        bytes_read,
+        entry_bytes,
+        events,
+        changes,
+        deleted_range,
+        news,
+    ],
+});
 
 /// The part of a row that is counted and reported.
 pub(super) struct Stored {
@@ -157,28 +165,7 @@ impl KvMachine {
     pub fn new(shard: Shard, sums: Sums) -> KvMachine {
         // Writes may be lost, but none of their versions comes again.
         let revision = shard.epoch.losses() << LOSS_BIT;
-        KvMachine {
-            shard,
-            sums,
-            preparation: None,
-            revision,
-            time: 0,
-            fence: 0,
-            tail: None,
-            sessions: Sessions::default(),
-            packed_sessions: SessionTable::default(),
-            replays: Replays::default(),
-            packed_replays: ReplayTable::default(),
-            removals: Removals::since(revision),
-            commits: Commits::since(revision),
-            is_timed: false,
-            bytes_read: 0,
-            entry_bytes: 0,
-            events: Vec::new(),
-            changes: Vec::new(),
-            deleted_range: None,
-            news: Vec::new(),
-        }
+        KvMachine { shard, sums, revision, ..KvMachine::blank() }.opened()
     }
 
     /// This machine, which has seen none of the commands that made it.

@@ -19,7 +19,7 @@ impl Machine for KvMachine {
     type Event = Event;
 
     fn open(row: &[u8], _view: &View) -> Result<KvMachine, EngineError> {
-        Ok(decode::<KvMachine>(row)?.opened())
+        Ok(KvMachine::decode(row)?.opened())
     }
 
     fn row(&self) -> Vec<u8> {
@@ -48,7 +48,7 @@ impl Machine for KvMachine {
     }
 
     fn roll_back(&mut self, row: &[u8], is_repeated: bool) -> Result<(), EngineError> {
-        self.return_to(decode(row)?, is_repeated);
+        self.return_to(KvMachine::decode(row)?, is_repeated);
         Ok(())
     }
 
@@ -62,7 +62,7 @@ impl Machine for KvMachine {
             return None;
         }
         let Command::Absorb { right, .. } = decode(command).ok()? else { return None };
-        let right = decode::<KvMachine>(&right.machine).ok()?.shard;
+        let right = KvMachine::decode(&right.machine).ok()?.shard;
         planted!(VoidAbsorbEvicts, return Some(right));
         self.may_absorb(&right).then_some(right)
     }
@@ -144,11 +144,11 @@ impl Machine for KvMachine {
 
     /// The row and the client sessions. Keys and values travel in chunks.
     fn snapshot(row: &[u8], view: &View) -> Result<Vec<u8>, EngineError> {
-        Ok(decode::<KvMachine>(row)?.pack_sessions(view)?.row())
+        Ok(KvMachine::decode(row)?.pack_sessions(view)?.row())
     }
 
     fn install(snapshot: &[u8], batch: &mut Batch) -> Result<KvMachine, EngineError> {
-        let mut machine = decode::<KvMachine>(snapshot)?.opened();
+        let mut machine = KvMachine::decode(snapshot)?.opened();
         machine.unpack_sessions(batch)?;
         machine.events.push(Event::DescriptorChanged { shard: machine.shard.clone(), removed: None });
         Ok(machine)

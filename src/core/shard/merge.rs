@@ -14,13 +14,13 @@ use crate::{
     planted,
     probe::probe,
     types::{Cause, Epoch, Shard},
-    wire::{Frozen, RangeAnswer, decode},
+    wire::{Frozen, RangeAnswer},
 };
 
 impl KvMachine {
     /// The machine of a frozen shard, if its rows are those that it has counted.
     pub(crate) fn of_frozen(frozen: &Frozen) -> Option<KvMachine> {
-        let machine: KvMachine = decode(&frozen.machine).ok()?;
+        let machine = KvMachine::decode(&frozen.machine).ok()?;
         let sums = frozen.rows.iter().fold(Sums::default(), |sums, (key, row)| sums.plus(Sums::of(key, row)));
         let are_own = frozen.rows.iter().all(|(key, _)| machine.shard.range.contains(key));
         let has_sessions = machine.sessions.describes(&machine.packed_sessions);
@@ -66,7 +66,7 @@ impl KvMachine {
 
     /// `time` is that of this shard's leader. The store has freed the keys.
     pub(super) fn absorb(&mut self, frozen: Frozen, time: u64, batch: &mut Batch) -> Result<Reply, EngineError> {
-        let right: KvMachine = decode(&frozen.machine)?;
+        let right = KvMachine::decode(&frozen.machine)?;
         if !self.may_absorb(&right.shard) {
             // The copy that a recovery has made of an absorbed shard has a higher version.
             let has_key = self.shard.range.contains(&right.shard.range.start);

@@ -19,6 +19,7 @@ mod head;
 mod kv;
 mod legacy;
 mod machine;
+mod machine_row;
 mod marks;
 mod members;
 mod merge;

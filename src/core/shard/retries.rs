@@ -26,7 +26,7 @@ impl KvMachine {
         let Some(id) = id else { return Ok(Ok(None)) };
         let Some(sequence) = id.sequence() else { return self.find_write(key, id, writes, batch) };
         let found = self.sessions.find(self.shard.id, sequence, id.bytes(), batch)?;
-        Ok(found.map(|found| found.map(|judged| (id, judged))).map_err(|stale| Reply::Invalid(stale.to_string())))
+        Ok(found.map(|found| found.map(|judged| (id, judged))).map_err(Reply::StaleNumber))
     }
 
     /// The results of the transaction whose `id` [`Self::earlier_try`] has found.

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::{KeyRange, ShardId};
 
-/// That part.
+/// The state of merges, pinned boundaries and deleted ranges.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Tail {
     /// Whether the shard waits to be merged into its left neighbour.

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     planted,
-    wire::{Judged, WriteId},
+    wire::{Judged, RecentWrite, WriteId},
 };
 
 /// How long a write is remembered, in milliseconds of the shard's time.
@@ -15,12 +15,11 @@ const WRITES_MAX: usize = 256;
 
 /// These writes, the oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RecentWrites(Vec<RecentWrite>);
+pub struct RecentWrites(Vec<Entry>);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct RecentWrite {
-    id: WriteId,
-    judged: Judged,
+struct Entry {
+    write: RecentWrite,
     /// The time of the shard after which it is forgotten.
     until: u64,
 }
@@ -49,9 +48,11 @@ impl RecentWrites {
     /// has a user, and its result.
     pub fn find(&self, id: WriteId, time: u64) -> Option<(WriteId, Judged)> {
         // A try without a user may match the writes of several users, and is most likely a retry of the last one.
-        let found = self.remembered(time).rfind(|write| write.id.is_same_write(id));
-        planted!(ForgetWriteIds, let found = None);
-        found.map(|write: &RecentWrite| (write.id, write.judged))
+        planted!(ForgetWriteIds, return None);
+        self.remembered(time).rev().find_map(|entry| match entry.write {
+            RecentWrite::Id(known, judged) if known.is_same_write(id) => Some((known, judged)),
+            _ => None,
+        })
     }
 
     /// The number of those that are remembered at `time`.
@@ -66,27 +67,31 @@ impl RecentWrites {
 
     /// The milliseconds for which the key's buckets may still remember writes; `None` if they have none at `time`.
     pub fn spilled_for(&self, time: u64) -> Option<u64> {
-        self.remembered(time).rfind(|write| write.id == WriteId::SPILL_MARK).map(|mark| mark.until - time + 1)
+        self.remembered(time).rfind(|entry| entry.write == RecentWrite::Spill).map(|mark| mark.until - time + 1)
     }
 
     /// Whether the key may have buckets.
     pub fn has_spilled(&self) -> bool {
-        self.0.iter().any(|write| write.id == WriteId::SPILL_MARK)
+        self.0.iter().any(|entry| entry.write == RecentWrite::Spill)
     }
 
     /// Notes that one of the key's buckets has got a write at `time`.
     pub fn mark_spill(&mut self, time: u64) {
-        self.0.retain(|write| write.id != WriteId::SPILL_MARK);
-        self.add(WriteId::SPILL_MARK, Judged { is_done: false, version: None }, time);
+        self.0.retain(|entry| entry.write != RecentWrite::Spill);
+        self.push(RecentWrite::Spill, time);
     }
 
-    fn remembered(&self, time: u64) -> impl DoubleEndedIterator<Item = &RecentWrite> {
+    fn remembered(&self, time: u64) -> impl DoubleEndedIterator<Item = &Entry> {
         self.0.iter().filter(move |write| write.until >= time)
     }
 
     /// Remembers a write that is applied at `time`.
     pub fn add(&mut self, id: WriteId, judged: Judged, time: u64) {
-        self.0.push(RecentWrite { id: id.spilling(false), judged, until: time.saturating_add(MILLIS) });
+        self.push(RecentWrite::Id(id.spilling(false), judged), time);
+    }
+
+    fn push(&mut self, write: RecentWrite, time: u64) {
+        self.0.push(Entry { write, until: time.saturating_add(MILLIS) });
     }
 }
 

@@ -13,16 +13,14 @@ use crate::{
     engine::EngineError,
     probe::probe,
     raft::Group,
+    released::sentences::{BLAME, VALUE_LOST},
     shard::needs_old_value,
     types::{ClusterVersion, KeyRange, ShardId, brief},
-    wire::{DiskReply, DiskReport, Fate, Op, Refusal, ReplicaHashes, TxnOp},
+    wire::{DiskReply, DiskReport, Fate, Op, Refusal, RefusalCause, ReplicaHashes, TxnOp},
 };
 
 /// Stalled replicas in a report.
 const STALLS_MAX: usize = 64;
-
-/// Stands between an error and the shard whose turn has met it.
-pub const BLAME: &str = ", in a turn of shard-";
 
 /// Names the shard in the error of a damaged page, for [`Store::avoid_damaged_pages`] after the next start.
 #[cold]
@@ -70,7 +68,7 @@ impl Damage {
     pub fn refusal(&self, key: &[u8]) -> Refusal {
         let name = brief(key);
         match self.values.get(key).filter(|damaged| damaged.fate >= Fate::Lost) {
-            None => Refusal::Unavailable(format!("the value of the key \"{name}\" is damaged on this disk")),
+            None => Refusal::unavailable(format!("the value of the key \"{name}\" is damaged on this disk")),
             Some(Damaged { can_overwrite, .. }) => {
                 probe!(Damage, "a request needs a value that no replica can read");
                 let remedy = if *can_overwrite {
@@ -78,7 +76,7 @@ impl Damage {
                 } else {
                     "`matrixkv ctl verify --delete-lost`"
                 };
-                Refusal::Lost(format!("the value of the key \"{name}\" {}; {remedy}", Refusal::LOST))
+                Refusal::new(RefusalCause::Lost, format!("the value of the key \"{name}\" {VALUE_LOST}; {remedy}"))
             }
         }
     }

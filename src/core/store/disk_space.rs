@@ -29,7 +29,7 @@ use crate::{
     shard::KvMachine,
     threshold::{Threshold, threshold},
     types::{ClusterVersion, Shard, ShardId},
-    wire::{Fullness, Op, RaftMessage, RangeOp, Refusal, decode},
+    wire::{Fullness, Op, RaftMessage, RangeOp, Refusal},
 };
 
 /// A follower that drops entries asks for a snapshot of a shard once in so many election time-outs. Each question costs
@@ -230,7 +230,7 @@ impl Store {
             return true;
         }
         let own = self.replicas.group(head.shard).and_then(Group::machine).map(KvMachine::bytes);
-        let new = Group::<KvMachine>::machine_row_of(head).ok().and_then(|row| decode::<KvMachine>(&row).ok());
+        let new = Group::<KvMachine>::machine_row_of(head).ok().and_then(|row| KvMachine::decode(&row).ok());
         let Some((own, new)) = own.zip(new.as_ref().map(KvMachine::bytes)) else { return false };
         // The rows of a snapshot that has begun are on the disk in part.
         let needed = if self.features.receiving.has(head.shard) { 0 } else { SNAPSHOT_COPIES * new };

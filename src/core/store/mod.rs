@@ -46,7 +46,6 @@ mod turn;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-pub use self::damage::BLAME;
 pub use inspect::{
     Inspection, inspect,
     rehearse::{Rehearsed, rehearse},
@@ -285,7 +284,7 @@ impl Store {
         for (id, group) in self.replicas.groups().filter(|(id, _)| !self.replicas.is(*id, State::Installing)) {
             // The machine in memory may be ahead of the view, so its row is read from the same view as the rows.
             let Some(row) = GroupRow::read(view, id)?.filter(GroupRow::is_initialised) else { continue };
-            let machine: KvMachine = crate::wire::decode(&row.machine)?;
+            let machine = KvMachine::decode(&row.machine)?;
             invariant!(machine.shard().id == id, "{id} has the row of another shard");
             if group.machine().is_some() && !machine.is_counted_right(view)? {
                 wrong.push(id);

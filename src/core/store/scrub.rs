@@ -36,7 +36,7 @@ impl StoredReplica {
     pub fn read(view: &View, shard: ShardId) -> Result<Option<StoredReplica>, EngineError> {
         let row = view.get(Table::Group, &group_key(shard))?;
         let row = row.and_then(|row| decode::<GroupRow>(&row).ok()).filter(GroupRow::is_initialised);
-        let machine = row.as_ref().and_then(|row| decode::<KvMachine>(&row.machine).ok());
+        let machine = row.as_ref().and_then(|row| KvMachine::decode(&row.machine).ok());
         Ok(row.zip(machine).map(|(row, machine)| StoredReplica {
             shard: machine.shard().clone(),
             applied: row.applied,

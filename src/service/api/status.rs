@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use matrixkv_base::{released::sentences::code_by_words, wire::ProblemCode};
+
 use super::ErrorCode;
 
 /// The health of a cluster.
@@ -76,6 +78,17 @@ pub struct Problem {
     pub under_way: String,
     /// The task of an administrator; empty if there is none.
     pub remedy: String,
+}
+
+impl Problem {
+    /// Whether it has this code. A node before 0.1.5 sends none.
+    pub fn is(&self, code: ProblemCode) -> bool {
+        if self.code.is_empty() {
+            code_by_words(&self.what, &self.remedy) == code
+        } else {
+            self.code == <&str>::from(code)
+        }
+    }
 }
 
 /// The urgency of a problem.

@@ -26,7 +26,6 @@ use crate::{
         rows::{escape, unescape},
     },
     types::Instant,
-    wire::Refusal,
 };
 
 const MB: u64 = 1 << 20;
@@ -77,9 +76,9 @@ impl From<RequestError> for Trouble {
 
 /// The JSON of `answer`, if it has succeeded.
 pub(super) fn accepted<T: DeserializeOwned>(answer: &Answer) -> Result<T, Trouble> {
-    parse(answer).map_err(|why| match Refusal::parse_lost(&why) {
-        _ if matches!(answer.status, 401 | 403) => Trouble::Denied(why),
-        Some(Refusal::Lost(why)) => Trouble::Lost(why),
+    parse(answer).map_err(|why| match answer.status {
+        401 | 403 => Trouble::Denied(why),
+        _ if crate::released::sentences::is_value_lost(&why) => Trouble::Lost(why),
         _ => Trouble::Nodes(why),
     })
 }

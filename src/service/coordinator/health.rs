@@ -7,7 +7,7 @@ use futures_util::future::{BoxFuture, join_all, join4, join5};
 use super::verify::Verifier;
 use crate::{
     config::ClusterSettings,
-    env::{Channel, Env, within},
+    env::{Channel, Env, LinkFailure, within},
     health::{Answer, Diagnosis, Leader, MemberAnswer, RollCall},
     metrics::telemetry::Telemetry,
     router::{AddressBook, Router},
@@ -257,8 +257,10 @@ impl<E: Env> HealthChecker<E> {
         let (stores, members, disks, slow) = join4(self.call_stores(stores), members, disks, slow).await;
         let disks = disks.into_iter().filter_map(|(_, report)| report).map(|report| (report.store, report)).collect();
         let stores = stores.into_iter().map(|(info, answer)| (info.id, (info, answer))).collect();
-        let unreachable = self.router.rpc().failures().into_iter().map(|link| (link.address, link.why)).collect();
-        RollCall { leader, prophet_cause, settings, stores, members, routes, unreachable, disks, slow }
+        let failures = self.router.rpc().failures();
+        let new_folders = LinkFailure::new_folders(&failures);
+        let unreachable = failures.into_iter().map(|link| (link.address, link.why)).collect();
+        RollCall { leader, prophet_cause, settings, stores, members, routes, unreachable, new_folders, disks, slow }
     }
 
     async fn call_stores(&self, stores: Vec<StoreInfo>) -> Vec<(StoreInfo, Answer)> {

@@ -30,6 +30,8 @@ struct Failure {
     last: Instant,
     /// The node that answered in the place of another one. A new connection to it does not end the failure.
     wrong_node: Option<NodeToken>,
+    /// Whether that node has a new data folder, and is no store yet.
+    has_new_folder: bool,
     /// Whether the log has a line about this address and this cause.
     is_logged: bool,
 }
@@ -46,7 +48,7 @@ pub fn cause(address: &str, error: &io::Error) -> String {
 impl Failures {
     /// A message waited for a connection, and none could be opened.
     pub fn failed(&mut self, now: Instant, channel: Channel, address: &str, why: String) {
-        self.note(now, channel, address, why, None);
+        self.note(now, channel, address, why);
     }
 
     /// A connection to `node` is open.
@@ -58,7 +60,11 @@ impl Failures {
     pub fn judge(&mut self, now: Instant, channel: Channel, address: &str, node: NodeToken, is: PeerVerdict) -> bool {
         let must_close = is != PeerVerdict::Expected;
         match is {
-            PeerVerdict::Wrong(why) => self.note(now, channel, address, why, Some(node)),
+            PeerVerdict::Wrong { why, has_new_folder } => {
+                let failure = self.note(now, channel, address, why);
+                failure.wrong_node = Some(node);
+                failure.has_new_folder = has_new_folder;
+            }
             _ => self.end_if(channel, address, |failure| failure.wrong_node == Some(node)),
         }
         must_close
@@ -73,11 +79,12 @@ impl Failures {
             address: address.clone(),
             why: failure.why.clone(),
             lasted: now.since(failure.first),
+            has_new_folder: failure.has_new_folder,
         });
         listed.collect()
     }
 
-    fn note(&mut self, now: Instant, channel: Channel, address: &str, why: String, wrong_node: Option<NodeToken>) {
+    fn note(&mut self, now: Instant, channel: Channel, address: &str, why: String) -> &mut Failure {
         self.forget_old(now);
         let key = (channel, address.to_owned());
         let before = self.0.get(&key);
@@ -91,7 +98,9 @@ impl Failures {
         }
         // The link may have worked during a long pause between two tries.
         let first = before.filter(|before| now.since(before.last) < LISTED_FOR).map_or(now, |before| before.first);
-        self.0.insert(key, Failure { why, first, last: now, wrong_node, is_logged: was_logged || !is_covered });
+        let is_logged = was_logged || !is_covered;
+        let failure = Failure { why, first, last: now, wrong_node: None, has_new_folder: false, is_logged };
+        self.0.entry(key).insert_entry(failure).into_mut()
     }
 
     fn end_if(&mut self, channel: Channel, address: &str, is_over: impl Fn(&Failure) -> bool) {
@@ -128,7 +137,10 @@ mod tests {
         failures.failed(at(1), Channel::Raft, "a:1", TIMED_OUT.into());
         failures.failed(at(4), Channel::Raft, "a:1", SLOW_NAME.into());
         let (address, why, lasted) = ("a:1".into(), SLOW_NAME.into(), Duration::from_secs(7));
-        assert_eq!(failures.list(at(8)), [LinkFailure { channel: Channel::Raft, address, why, lasted }]);
+        assert_eq!(
+            failures.list(at(8)),
+            [LinkFailure { channel: Channel::Raft, address, why, lasted, has_new_folder: false }]
+        );
         assert_eq!(failures.list(at(9)), []);
         failures.failed(at(20), Channel::Raft, "a:1", TIMED_OUT.into());
         assert_eq!(failures.list(at(20))[0].lasted, Duration::ZERO);
@@ -139,7 +151,13 @@ mod tests {
     #[test]
     fn a_connection_to_the_wrong_node_ends_no_failure() {
         let mut failures = Failures::default();
-        assert!(failures.judge(at(1), Channel::Raft, "a:1", NodeToken(2), PeerVerdict::Wrong("b".into())));
+        assert!(failures.judge(
+            at(1),
+            Channel::Raft,
+            "a:1",
+            NodeToken(2),
+            PeerVerdict::Wrong { why: "b".into(), has_new_folder: false }
+        ));
         failures.connected(Channel::Raft, "a:1", NodeToken(2));
         assert_eq!(failures.list(at(2)).len(), 1);
         assert!(!failures.judge(at(2), Channel::Raft, "a:1", NodeToken(2), PeerVerdict::Expected));

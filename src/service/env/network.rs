@@ -236,8 +236,13 @@ pub enum PeerVerdict {
     Expected,
     /// No node is known to have that address.
     Unknown,
-    /// Another node has that address. This is a [`LinkFailure`], with these words.
-    Wrong(String),
+    /// Another node has that address. This is a [`LinkFailure`].
+    Wrong {
+        /// The cause in words.
+        why: String,
+        /// Whether that node has a new data folder, and is no store yet.
+        has_new_folder: bool,
+    },
 }
 
 /// An address that a node has messages for, and no working connection to.
@@ -251,6 +256,15 @@ pub struct LinkFailure {
     pub why: String,
     /// The time since the first of the tries that failed in a row.
     pub lasted: Duration,
+    /// Whether a node answers there that has a new data folder, and is no store yet.
+    pub has_new_folder: bool,
+}
+
+impl LinkFailure {
+    /// The addresses of those `failures` at which a node with a new data folder answers.
+    pub(crate) fn new_folders(failures: &[LinkFailure]) -> Vec<String> {
+        failures.iter().filter(|link| link.has_new_folder).map(|link| link.address.clone()).collect()
+    }
 }
 
 /// The writes that have left over one connection.

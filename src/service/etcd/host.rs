@@ -13,7 +13,7 @@ use crate::{
     router::{CallError, Router},
     status::Check,
     types::{ClusterVersion, Instant, KeyRange, StoreId},
-    wire::{EtcdMessage, Forwarded, Response, StoreInfo},
+    wire::{EtcdMessage, EtcdPort, Forwarded, Response, StoreInfo},
 };
 
 #[derive(Clone)]
@@ -92,7 +92,7 @@ impl<E: Env> Host for NodeHost<E> {
     }
 
     fn restored(&self) -> u64 {
-        self.router.address_book().restored()
+        self.router.address_book().restored().unwrap_or(0)
     }
 
     fn recoveries(&self, key: &[u8]) -> Option<u64> {
@@ -137,11 +137,12 @@ impl<E: Env> Host for NodeHost<E> {
             id: store.id.0,
             name: store.name.clone(),
             peer_url: format!("http://{}", store.raft_address),
-            url: store.label(StoreInfo::ETCD_URL).map(String::from),
-            retention: store
-                .label(StoreInfo::ETCD_RETENTION)
-                .and_then(|millis| millis.parse().ok())
-                .map(Duration::from_millis),
+            url: match &store.etcd_port {
+                EtcdPort::Unknown => None,
+                EtcdPort::Closed => Some(String::new()),
+                EtcdPort::At(url) => Some(url.clone()),
+            },
+            retention: store.etcd_retention,
         };
         stores.map(node).collect()
     }

@@ -21,7 +21,7 @@ use crate::{
     front::Front,
     port::{AnyHandler, Port, PortOwner},
     router::Router,
-    wire::StoreInfo,
+    wire::{EtcdPort, StoreInfo},
 };
 
 use self::{error::layer_error, host::NodeHost, peer::Client};
@@ -37,13 +37,12 @@ pub(crate) fn layer<E: Env>(front: &Front<E>, router: &Router<E>, config: &Confi
     layer
 }
 
-/// The labels by which the other nodes know this node's port, also while it is away.
-pub(crate) fn labels(config: &Config) -> Vec<(String, String)> {
-    let mut labels = vec![(StoreInfo::ETCD_URL.into(), client_url(config).unwrap_or_default())];
+/// Adds this node's port to its heartbeat, so that the other nodes know that port also while this one is away.
+pub(crate) fn announce(config: &Config, info: &mut StoreInfo) {
+    info.etcd_port = client_url(config).map_or(EtcdPort::Closed, EtcdPort::At);
     if config.etcd_addr.is_some() {
-        labels.push((StoreInfo::ETCD_RETENTION.into(), config.etcd_retention.as_millis().to_string()));
+        info.etcd_retention = Some(Duration::from_millis(config.etcd_retention.as_millis() as u64));
     }
-    labels
 }
 
 /// The URL in the list of members. For a port on all interfaces it has the host that other nodes use.
@@ -70,7 +69,7 @@ pub(crate) async fn supervise<E: Env>(front: &Front<E>, layer: &Layer) {
 
 /// Whether this store has told the cluster of a port for etcd's clients.
 pub(crate) fn is_served_by(store: &StoreInfo) -> bool {
-    store.label(StoreInfo::ETCD_URL).is_some_and(|url| !url.is_empty())
+    matches!(store.etcd_port, EtcdPort::At(_))
 }
 
 /// Serves etcd's clients until the node stops.

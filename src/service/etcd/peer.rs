@@ -85,7 +85,7 @@ impl<E: Env> matrixkv_etcd::Caller for SignedIn<E> {
 
     fn keyspace(&self) -> &str {
         let Caller::User(user) = self.0.caller() else { return "" };
-        match user.keyspace() {
+        match user.keyspace.as_deref() {
             Some(Keyspace::DEFAULT) => "",
             shared => shared.unwrap_or(&user.name),
         }

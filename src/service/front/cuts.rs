@@ -20,7 +20,7 @@ impl<E: Env> Front<E> {
         self.caller.demand(Role::Client)?;
         let may_back_up = self.caller.demand_backups().is_ok();
         // A backup must not copy keyspaces that a restore from snapshots has torn.
-        let is_restored = self.router.address_book().restored() != 0;
+        let is_restored = self.router.address_book().restored().is_some();
         if may_back_up && is_restored && self.router.is_reserved().await? {
             self.wait_for_keyspaces().await?;
         }

@@ -57,7 +57,7 @@ mod tests {
     #[test]
     fn a_user_sees_no_boundary_outside_its_prefixes() {
         let grants = ["b/", "d/"].map(|prefix| Grant { prefix: prefix.into(), may_write: true }).into();
-        let user = Caller::User(Arc::new(User { name: "a".into(), token_hash: [0; 32], role: Role::Client, grants }));
+        let user = Caller::User(Arc::new(User::new("a".into(), [0; 32], Role::Client, grants)));
         assert_eq!(shown(&user, range("a/secret", "e/secret"), b"d/1"), Some(range("d/", "d0")));
         assert_eq!(shown(&user, range("b/5", "c/secret"), b"b/7"), Some(range("b/5", "b0")));
         assert_eq!(shown(&user, range("a/secret", "e/secret"), b"c/1"), None);

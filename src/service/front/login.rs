@@ -38,8 +38,8 @@ impl<E: Env> Front<E> {
         match (&self.caller, &caller) {
             (Caller::Anonymous, Caller::Anonymous) => true,
             (Caller::User(before), Caller::User(now)) => {
-                (&before.name, before.keyspace(), self.caller.writer().is_ok())
-                    == (&now.name, now.keyspace(), caller.writer().is_ok())
+                (&before.name, &before.keyspace, self.caller.writer().is_ok())
+                    == (&now.name, &now.keyspace, caller.writer().is_ok())
             }
             _ => false,
         }

@@ -31,8 +31,8 @@ impl<E: Env> Admin<E> {
     pub async fn change_user(&self, name: String, user: Option<User>) -> Result<Vec<NodeKnowledge>, Error> {
         let deadline = self.env.now() + self.limits.request_deadline;
         if let Some(user) = &user {
-            // An older build would take the mark of that right for a prefix.
-            if user.has_backup_right() {
+            // An older build would take that right for a prefix of keys.
+            if user.may_back_up {
                 self.router.demand_version(ClusterVersion::USER_EDITS)?;
             }
             self.check_keyspace(user).await?;
@@ -112,7 +112,7 @@ impl<E: Env> Admin<E> {
 
     /// Refuses a user that would gain or lose a shared keyspace of etcd's API without the command saying so.
     async fn check_keyspace(&self, user: &User) -> Result<(), Error> {
-        if user.keyspace().is_some() {
+        if user.keyspace.is_some() {
             return self.router.demand_version(ClusterVersion::SHARED_KEYSPACES);
         }
         if !self.router.knows(ClusterVersion::SHARED_KEYSPACES) {
@@ -121,14 +121,14 @@ impl<E: Env> Admin<E> {
         let name = &user.name;
         let users = self.users().await?;
         if let Some(known) = users.iter().find(|known| known.name == *name) {
-            return match known.keyspace().filter(|keyspace| keyspace != name) {
+            return match known.keyspace.as_deref().filter(|keyspace| keyspace != name) {
                 None => Ok(()),
                 Some(keyspace) => Err(Error::invalid(format!(
                     "{name} has the keyspace {keyspace}: keep it with --keyspace {keyspace}, or leave it with --keyspace {name}"
                 ))),
             };
         }
-        let sharer_of = |keyspace: &str| users.iter().find(|other| other.keyspace() == Some(keyspace));
+        let sharer_of = |keyspace: &str| users.iter().find(|other| other.keyspace.as_deref() == Some(keyspace));
         let mut sharer = sharer_of(name);
         if let Some(of_default) = sharer_of(Keyspace::DEFAULT)
             && self.router.get(rows::default_owner()).await?.is_some_and(|owner| owner == *name)

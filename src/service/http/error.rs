@@ -95,12 +95,12 @@ mod tests {
     use super::*;
     use crate::{
         types::StoreId,
-        wire::{Refusal, StaleNumber},
+        wire::{RefusalCause, StaleNumber},
     };
 
     #[test]
     fn a_stale_number_is_a_conflict_unless_an_earlier_try_may_have_happened() {
-        let stale = Error::refused(StoreId(1), &Refusal::Invalid(StaleNumber { next: 7 }.to_string()));
+        let stale = Error::refused(StoreId(1), &RefusalCause::StaleNumber(StaleNumber { next: 7 }).into());
         let parts = |ApiError { status, code, next_number, .. }| (status.as_u16(), code, next_number);
         assert_eq!(parts(stale.clone().into()), (409, ErrorCode::StaleNumber, Some(7)));
         assert_eq!(parts(stale.clone().may_have_happened().into()), (504, ErrorCode::StaleNumber, None));

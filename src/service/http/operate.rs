@@ -81,7 +81,7 @@ pub(super) async fn known_operators<E: Env>(front: &Viewer<E>) -> Result<Operato
     })
 }
 
-fn operator(OperatorInfo { shard, kind, steps, done, reason, outcome, age_ms }: OperatorInfo) -> Operator {
+fn operator(OperatorInfo { shard, kind, steps, done, reason, outcome, age_ms, .. }: OperatorInfo) -> Operator {
     Operator { shard: shard.0, kind, steps, done, reason, outcome, age_ms }
 }
 

@@ -53,11 +53,11 @@ async fn versions<E: Env>(front: &Viewer<E>) -> Result<Upgrade, ApiError> {
         name: store.name.clone(),
         build: store.true_build().0,
         folder: store.folder.0,
-        holds: store.labelled_version(StoreInfo::HOLDS).is_some(),
+        holds: store.held_build.is_some(),
     };
     let nodes: Vec<_> = status.stores.iter().filter(|store| !store.state.is_gone()).map(node).collect();
     let newest_version = nodes.iter().map(|node| node.build).fold(front.status.upgrade.build().0, u16::max);
-    let asks = |store: &StoreInfo| store.labelled_version(StoreInfo::FINISHES).is_some() && !store.state.is_gone();
+    let asks = |store: &StoreInfo| store.finishes_upgrade.is_some() && !store.state.is_gone();
     let is_asked = front.status.upgrade.is_finishing() || status.stores.iter().any(asks);
     let finishing = is_asked && version.0 < newest_version;
     Ok(Upgrade { cluster_version: version.0, newest_version, finishing, nodes, error: String::new() })

@@ -18,7 +18,7 @@ use crate::{
 impl From<&User> for users::User {
     fn from(user: &User) -> users::User {
         let prefixes = |may_write| {
-            let grants = user.key_grants().filter(move |grant| grant.may_write == may_write);
+            let grants = user.grants.iter().filter(move |grant| grant.may_write == may_write);
             grants.map(|grant| String::from_utf8_lossy(&grant.prefix).into_owned()).collect()
         };
         let role = match user.role {
@@ -31,9 +31,9 @@ impl From<&User> for users::User {
             role,
             read: prefixes(false),
             write: prefixes(true),
-            keyspace: user.keyspace().map(String::from),
-            backup: user.has_backup_right(),
-            old_tokens_end: user.old_tokens().map(|old| old.end.as_secs()).max(),
+            keyspace: user.keyspace.clone(),
+            backup: user.may_back_up,
+            old_tokens_end: user.old_tokens.iter().map(|old| old.end.as_secs()).max(),
         }
     }
 }
@@ -70,9 +70,8 @@ fn asked(change: Change, now: Duration) -> Result<Asked, String> {
             if let Some(wrong) = keyspace.as_ref().filter(|keyspace| !User::is_name(keyspace)) {
                 return Err(format!("the keyspace {wrong:.100?}: {}", User::VALID_NAMES));
             }
-            let mut grants = grants(read, write, backup);
-            grants.extend(keyspace.as_deref().map(Grant::of_keyspace));
-            Asked::Whole(name.clone(), Some(User { name, token_hash: token(token_hash)?, role: stored(role), grants }))
+            let user = User::new(name.clone(), token(token_hash)?, stored(role), grants(read, write));
+            Asked::Whole(name, Some(User { may_back_up: backup, keyspace, ..user }))
         }
         Change::Rotate { name, token_hash, keep_old } => {
             let keep_old = read_duration(&keep_old).map_err(|why| format!("keep-old: {why}"))?;
@@ -84,8 +83,8 @@ fn asked(change: Change, now: Duration) -> Result<Asked, String> {
 }
 
 fn some_rights(users::Rights { role, read, write, backup }: users::Rights) -> Result<Rights, &'static str> {
-    let rights = Rights { role: role.map(stored), grants: grants(read, write, backup) };
-    if rights.role.is_none() && rights.grants.is_empty() {
+    let rights = Rights { role: role.map(stored), grants: grants(read, write), may_back_up: backup };
+    if rights.role.is_none() && rights.grants.is_empty() && !backup {
         return Err("rights: a role, a prefix to read or write, or backup is needed");
     }
     Ok(rights)
@@ -99,10 +98,9 @@ fn stored(role: users::Role) -> Role {
     }
 }
 
-fn grants(read: Vec<String>, write: Vec<String>, backup: bool) -> Vec<Grant> {
+fn grants(read: Vec<String>, write: Vec<String>) -> Vec<Grant> {
     let grant = |may_write| move |prefix: String| Grant { prefix: prefix.into(), may_write };
-    let of_keys = read.into_iter().map(grant(false)).chain(write.into_iter().map(grant(true)));
-    of_keys.chain(backup.then(Grant::of_backups)).collect()
+    read.into_iter().map(grant(false)).chain(write.into_iter().map(grant(true))).collect()
 }
 
 fn hash(digits: &str) -> Option<[u8; 32]> {

@@ -26,7 +26,7 @@ pub use data::folder::doubt_of_folder;
 pub use data::folder::{check_folder, is_own_file};
 pub use start::run;
 
-use crate::{config::Config, engine::EngineError, env::ReadFault, types::ClusterVersion, wire::StoreState};
+use crate::{config::Config, engine::EngineError, env::ReadFault, types::ClusterVersion, wire::ProphetRefusal};
 
 /// The options of a node.
 #[derive(Clone, Debug)]
@@ -77,10 +77,10 @@ impl NodeError {
         matches!(self, NodeError::Dismissed(_))
     }
 
-    /// Prophet refuses this node's store. Its reason is a text, since older builds send and read only that.
-    fn refused(why: &str) -> NodeError {
+    /// Prophet refuses this node's store.
+    fn refused(cause: Option<ProphetRefusal>, why: &str) -> NodeError {
         let text = format!("Prophet refuses: {why}");
-        if StoreState::is_removal(why) { NodeError::Dismissed(text) } else { NodeError::Identity(text) }
+        if cause == Some(ProphetRefusal::StoreRemoved) { NodeError::Dismissed(text) } else { NodeError::Identity(text) }
     }
 
     fn disk(error: std::io::Error) -> NodeError {

@@ -9,7 +9,8 @@ use crate::{
     config::ClusterSettings,
     env::Channel,
     log,
-    types::{ClusterVersion, FolderVersion, NodeToken, ShardRoute, StoreId},
+    released::saved_versions::SavedVersions,
+    types::{ClusterVersion, NodeToken, ShardRoute, StoreId},
     wire::{MemberInfo, StoreInfo, StoreOrders},
 };
 
@@ -26,8 +27,8 @@ pub struct AddressBook {
     pub settings: Option<ClusterSettings>,
     /// The version of the cluster, as Prophet sent it last.
     pub version: ClusterVersion,
-    /// The last version of other nodes' data folders.
-    pub versions: BTreeMap<NodeToken, FolderVersion>,
+    /// The last version of other nodes' data folders, and the refusal of this one.
+    pub versions: SavedVersions,
     /// The stores that neither Prophet nor a replica of this node has named. They may be of a copy of the cluster, so
     /// they are not saved, and cannot make this node exit.
     #[serde(skip)]
@@ -108,10 +109,10 @@ impl AddressBook {
         self.stores.values().any(|store| store.node == node && store.state.is_gone())
     }
 
-    /// The first id after the cluster's last restore from snapshots, which is higher with each restore. Zero if there
+    /// The first id after the cluster's last restore from snapshots, which is higher with each restore; `None` if there
     /// was none.
-    pub fn restored(&self) -> u64 {
-        self.stores.values().filter_map(|store| store.label(StoreInfo::RESTORED)?.parse().ok()).max().unwrap_or(0)
+    pub fn restored(&self) -> Option<u64> {
+        self.stores.values().filter_map(|store| store.restored).max()
     }
 
     /// A store for logs: with its node's name, if that is known.

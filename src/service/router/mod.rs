@@ -54,7 +54,7 @@ use crate::{
     types::{
         Attempts, ClusterId, ClusterVersion, Instant, Peer, PeerRole, ReplicaId, Rng, ShardId, ShardRoute, StoreId,
     },
-    wire::{DataReply, DataRequest, Forwarded, Op, RangeAnswer, Refusal, Response},
+    wire::{DataReply, DataRequest, Forwarded, Op, RangeAnswer, Refusal, RefusalCause, Response},
 };
 
 pub use address_book::AddressBook;
@@ -543,14 +543,24 @@ impl<E: Env> Router<E> {
         match reply {
             DataReply::Done(answer) => Next::Done(answer),
             DataReply::Unknown(why) => unsure(op, unavailable(why)),
-            DataReply::Refused(
-                refusal @ (Refusal::Invalid(_) | Refusal::Panicked(_) | Refusal::KeyIsBusy(_) | Refusal::Lost(_)),
-            ) => Next::Failed(Error::refused(peer.store, &refusal)),
-            DataReply::Refused(refusal @ Refusal::DiskFull(_)) => {
-                let error = Error::refused(peer.store, &refusal);
-                if self.may_move_to_space(op, peer) { Next::Full(error) } else { Next::Failed(error) }
+            DataReply::Refused(refusal) => {
+                let error = || Error::refused(peer.store, &refusal);
+                match refusal.cause {
+                    RefusalCause::DiskFull if self.may_move_to_space(op, peer) => Next::Full(error()),
+                    RefusalCause::DiskFull
+                    | RefusalCause::Invalid
+                    | RefusalCause::StaleNumber(_)
+                    | RefusalCause::Panicked
+                    | RefusalCause::KeyIsBusy(_)
+                    | RefusalCause::Lost => Next::Failed(error()),
+                    RefusalCause::NotLeader(_)
+                    | RefusalCause::StaleEpoch(_)
+                    | RefusalCause::NoSuchShard(_)
+                    | RefusalCause::Overloaded
+                    | RefusalCause::Unavailable
+                    | RefusalCause::Locked => self.learn_refusal(op, shard, peer, &refusal),
+                }
             }
-            DataReply::Refused(refusal) => self.learn_refusal(op, shard, peer, &refusal),
         }
     }
 
@@ -569,11 +579,11 @@ impl<E: Env> Router<E> {
             learnt |= state.cache.learn(route);
         }
         let why = Error::refused(peer.store, refusal);
-        match refusal {
+        match &refusal.cause {
             // Another replica may lead by now.
-            Refusal::NoSuchShard(_) | Refusal::Unavailable(_) => state.cache.forget_leader(shard),
-            Refusal::StaleEpoch(routes) if routes.is_empty() => state.cache.forget(shard),
-            Refusal::NotLeader(route) if route.leader.is_none_or(|leader| leader.store == peer.store) => {
+            RefusalCause::NoSuchShard(_) | RefusalCause::Unavailable => state.cache.forget_leader(shard),
+            RefusalCause::StaleEpoch(routes) if routes.is_empty() => state.cache.forget(shard),
+            RefusalCause::NotLeader(route) if route.leader.is_none_or(|leader| leader.store == peer.store) => {
                 state.cache.forget_leader(shard);
             }
             _ => {}

@@ -72,7 +72,7 @@ impl<E: Env> Router<E> {
 /// Makes an error of each reply that says that the request was not done.
 pub(super) fn judge(reply: Result<ProphetReply, String>) -> Result<ProphetReply, Error> {
     match reply {
-        Ok(ProphetReply::Refused(why)) => Err(Error::invalid(why)),
+        Ok(ProphetReply::Refused(why) | ProphetReply::RefusedFor(_, why)) => Err(Error::invalid(why)),
         Ok(ProphetReply::Unknown(why)) => {
             Err(Error::unknown(Cause::NoProphet, format!("{why}: it may have been decided")))
         }

@@ -15,7 +15,7 @@ use crate::{
     mutex::lock,
     threshold::{Threshold, threshold},
     types::{ClusterVersion, KeyRange},
-    wire::{MergeRefusal, Op, ProphetReply, ProphetRequest, RangeAnswer, RangeOp, ScanDetail},
+    wire::{Op, ProphetRefusal, ProphetReply, ProphetRequest, RangeAnswer, RangeOp, ScanDetail},
 };
 
 /// Shards that one request asks at once.
@@ -92,8 +92,9 @@ impl<E: Env> Router<E> {
 
     /// Asks Prophet for leave to merge at `key`. Its refusal is final only if the shard does not show it to be stale.
     async fn may_merge(&self, key: &[u8]) -> Result<(), Error> {
-        let why = match self.prophet.ask(ProphetRequest::MayMerge(key.to_vec())).await {
-            Ok(ProphetReply::Refused(why)) => why,
+        let (sees_no_boundary, why) = match self.prophet.ask(ProphetRequest::MayMerge(key.to_vec())).await {
+            Ok(ProphetReply::RefusedFor(ProphetRefusal::NoBoundary, why)) => (true, why),
+            Ok(ProphetReply::Refused(why)) => (false, why),
             reply => return accepted(judge(reply)?),
         };
         let range = KeyRange { start: key.to_vec(), end: Vec::new() };
@@ -101,7 +102,7 @@ impl<E: Env> Router<E> {
         // Only the present owner of the key answers a scan, so the cache has its route now.
         let is_inside = lock(&self.state).cache.find(key).is_some_and(|route| route.shard.range.start != key);
         // Prophet's other refusal is of the size, and no empty shard is too large.
-        if !is_inside && (MergeRefusal::parse(&why) == MergeRefusal::NoBoundary || page.rows.is_empty()) {
+        if !is_inside && (sees_no_boundary || page.rows.is_empty()) {
             return Err(Error::new(Cause::NoProphet, "Prophet waits for the next heartbeat of the shard at this key"));
         }
         Err(Error::invalid(why))

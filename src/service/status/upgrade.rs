@@ -1,7 +1,7 @@
 //! An upgrade that is held open. Prophet raises the cluster's version when all stores report a build that knows it,
 //! and its leader may still run the old build. So a node with `hold-upgrade` goes on reporting the version that it has.
 //!
-//! The cluster's old version has no message to end that. The node that an administrator asks adds a label to its
+//! The cluster's old version has no message to end that. The node that an administrator asks says so in its
 //! heartbeats instead, and each holding node sees it in the list of stores that Prophet returns.
 
 use std::sync::Mutex;
@@ -58,9 +58,9 @@ impl Upgrade {
         match phase {
             Phase::Holding if kept < build => {
                 info.build = kept;
-                info.labels.push((StoreInfo::HOLDS.into(), build.0.to_string()));
+                info.held_build = Some(build);
             }
-            Phase::Finishing if version < build => info.labels.push((StoreInfo::FINISHES.into(), build.0.to_string())),
+            Phase::Finishing if version < build => info.finishes_upgrade = Some(build),
             _ => {}
         }
     }
@@ -68,7 +68,7 @@ impl Upgrade {
     /// Prophet has answered a heartbeat with these stores.
     pub fn hear(&self, stores: &[StoreInfo]) {
         let mut state = lock(&self.0);
-        let finishes = |store: &StoreInfo| store.labelled_version(StoreInfo::FINISHES) == Some(state.build);
+        let finishes = |store: &StoreInfo| store.finishes_upgrade == Some(state.build);
         if state.phase == Phase::Holding && stores.iter().any(|store| !store.state.is_gone() && finishes(store)) {
             probe!(Upgrades, "a node ends its hold of an upgrade");
             log::info!(target: "matrixkv::router::upgrade", "an administrator finishes the upgrade: this node holds it no longer");

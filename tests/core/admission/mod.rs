@@ -65,7 +65,8 @@ impl Node {
     /// Node 1 or 2, which has `saved` a version of the other's folder.
     fn new(own: OwnFolder, saved: Option<FolderVersion>, standing: Standing) -> Node {
         let caller = caller(own.node.0, *own.versions.last().unwrap());
-        let saved = saved.into_iter().map(|version| (NodeToken(3 - own.node.0), version)).collect();
+        let folders = saved.into_iter().map(|version| (NodeToken(3 - own.node.0), version)).collect();
+        let saved = matrixkv::admission::SavedVersions { folders, refusal: None };
         Node { admission: Admission::new(own, &saved, None), caller, standing, now: Instant::default() }
     }
 
@@ -106,7 +107,7 @@ fn a_restarted_node_is_admitted_and_an_old_copy_exits() {
             // A copy stays one after it has written more than its original.
             returning.caller.durable = 10_000;
             assert_eq!(greet(&mut returning, &mut witness), [refusal, None]);
-            assert_eq!(witness.admission.to_save()[&NodeToken(2)], version(1, 512), "greetings move no memory");
+            assert_eq!(witness.admission.to_save().folders[&NodeToken(2)], version(1, 512), "greetings move no memory");
             assert_eq!([witness.takes(returning.caller), returning.takes(witness.caller)], [refusal.is_none(); 2]);
         }
     }
@@ -151,7 +152,7 @@ fn a_store_that_is_gone_gets_a_proof_and_ends_no_other() {
     let refusal = Some(Refusal::GivenUp(Incarnation(2)));
     assert_eq!(greet(&mut lost, &mut survivor), [refusal, None]);
     assert_eq!(Refusal::saved_in(&lost.admission.to_save(), Incarnation(3)), refusal);
-    let of_last_release = [(NodeToken::NONE, FolderVersion::default())].into();
+    let of_last_release = std::collections::BTreeMap::from([(NodeToken::NONE, FolderVersion::default())]).into();
     assert_eq!(Refusal::saved_in(&of_last_release, Incarnation(2)), refusal);
 }
 
@@ -196,7 +197,7 @@ fn an_older_build_that_does_not_ask_again_passes_if_its_numbers_fit() {
                 Node::new(OwnFolder { follows_older_build, ..fresh(1) }, Some(version(1, 512)), BEFORE_ADMISSION);
             node.ignores(caller(2, its), timeout);
             assert_eq!([node.takes(caller(2, its)), node.takes(caller(2, its))], [passes; 2]);
-            assert_eq!(node.admission.to_save()[&NodeToken(2)], version(1, 512));
+            assert_eq!(node.admission.to_save().folders[&NodeToken(2)], version(1, 512));
         }
     }
 }

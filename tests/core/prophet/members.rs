@@ -201,7 +201,7 @@ fn a_replaced_member_joins_again_unless_an_administrator_removes_its_node() {
         let ended = group.members["third:1"].prophet.ended();
         if is_removed || version == old {
             assert_eq!(ended, Some(Ended::Removed));
-            assert_eq!(group.ask_to_join(3, "third"), JoinReply::Refused(JoinReply::WAS_REMOVED.into()));
+            assert_eq!(group.ask_to_join(3, "third"), JoinReply::removed());
             continue;
         }
         assert_eq!(ended, Some(Ended::Replaced));

@@ -82,6 +82,7 @@ pub fn store(id: u64, node: u64, incarnation: u64) -> StoreInfo {
         heartbeat_ms: HEARTBEAT.as_millis() as u64,
         state: StoreState::Up,
         heard_ms_ago: None,
+        ..StoreInfo::default()
     }
 }
 

@@ -5,7 +5,7 @@ use matrixkv::types::{Role, User};
 use super::*;
 
 pub fn user(name: &str, role: Role) -> User {
-    User { name: name.into(), token_hash: [name.len() as u8; 32], role, grants: vec![] }
+    User::new(name.into(), [name.len() as u8; 32], role, vec![])
 }
 
 fn names(prophet: &mut Member) -> Vec<String> {

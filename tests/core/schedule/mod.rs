@@ -52,6 +52,7 @@ fn info(id: u64) -> StoreInfo {
         heartbeat_ms: 10_000,
         state: StoreState::Up,
         heard_ms_ago: None,
+        ..StoreInfo::default()
     }
 }
 
@@ -380,7 +381,7 @@ fn a_cluster_that_grows_keeps_its_shards_on_few_sets_of_stores() {
         }
         (moves, rounds) = (moves + running.len(), rounds + 1);
         for (shard, draft) in running {
-            made.view.operators.end(shard, "finished", made.now);
+            made.view.operators.cancel(shard, "finished", made.now);
             made.carry_out(shard, &draft);
         }
     }

@@ -210,7 +210,12 @@ fn a_connection_to_the_wrong_node_is_closed_and_its_name_resolved_again() {
         c.expect(&["asked 1"]).await;
         a.expect(&["up incarnation-1", "answer 1"]).await;
         world.net.mend_names(0);
-        a.network.judge_peer(Channel::Client, "node1:81", identity(2).node, PeerVerdict::Wrong("node2".into()));
+        a.network.judge_peer(
+            Channel::Client,
+            "node1:81",
+            identity(2).node,
+            PeerVerdict::Wrong { why: "node2".into(), has_new_folder: false },
+        );
         assert_eq!(a.network.failures()[0].why, "node2");
         a.expect(&["lost", "nothing"]).await;
         a.ask(1, 2);

@@ -59,6 +59,7 @@ pub fn info(id: StoreId, node: NodeToken) -> StoreInfo {
         heartbeat_ms: STORE_HEARTBEAT_TICKS * super::TICK.as_millis() as u64,
         state: StoreState::Up,
         heard_ms_ago: None,
+        ..StoreInfo::default()
     }
 }
 

@@ -26,6 +26,11 @@ impl Cluster {
                 let row = GroupRow { applied: row.truncated - 1, ..row };
                 batch.put(Table::Group, group_key(SHARD), encode(&row).into());
             }
+            "machine" => {
+                // The first byte of a number that has more.
+                let row = GroupRow { machine: [&row.machine[..], &[0x80]].concat().into(), ..row };
+                batch.put(Table::Group, group_key(SHARD), encode(&row).into());
+            }
             "value" => {
                 node.is_damaged = true;
                 batch.put(Table::Data, b"z".to_vec(), rubbish);

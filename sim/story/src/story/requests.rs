@@ -5,8 +5,8 @@ use matrixkv::{
     store::{Input, Ticket},
     types::{Epoch, Incarnation, KeyRange, Order, ShardRoute, StoreId},
     wire::{
-        Answer, DataReply, DataRequest, Edit, HeldView, Op, Read, ReadDetail, Refusal, ScanDetail, Sequence, Ttl, When,
-        Write, WriteDetail,
+        Answer, DataReply, DataRequest, Edit, HeldView, Op, Read, ReadDetail, Refusal, RefusalCause, ScanDetail,
+        Sequence, Ttl, When, Write, WriteDetail,
     },
 };
 
@@ -236,7 +236,9 @@ impl Cluster {
     pub(super) fn take_answer(&mut self, Ticket(ticket): Ticket, reply: DataReply) {
         match &reply {
             DataReply::Done(Answer::Exported(page)) => self.requests.next_pages.extend(page.next.clone()),
-            DataReply::Refused(Refusal::Panicked(why)) => self.violation(Invariant::Panic, why.clone()),
+            DataReply::Refused(Refusal { cause: RefusalCause::Panicked, text: why, .. }) => {
+                self.violation(Invariant::Panic, why.clone())
+            }
             _ => {}
         }
         self.answer_offer(self.requests.all[ticket as usize - 1].store, ticket, &reply);

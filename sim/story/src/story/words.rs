@@ -7,7 +7,8 @@ use matrixkv::{
     types::{Fact, Shard},
     wire::{
         Answer, Changed, Confirmation, CutReply, CutRow, DataReply, Exported, Found, Happened, Judged, News, Polled,
-        RaftMessage, Ran, RangeAnswer, ReadDetail, Refusal, Seen, StepResult, TxnAnswer, WriteDetail, Written,
+        RaftMessage, Ran, RangeAnswer, ReadDetail, Refusal, RefusalCause, Seen, StepResult, TxnAnswer, WriteDetail,
+        Written,
     },
 };
 use protobuf::Message as _;
@@ -130,7 +131,9 @@ fn answer(reply: &DataReply) -> String {
         // The output of stories is released, and says `Held` for a locked key.
         DataReply::Done(Answer::Range(RangeAnswer::Locked(key))) => format!("Held({key:?})"),
         DataReply::Done(Answer::Range(answer)) => format!("{answer:?}"),
-        DataReply::Refused(Refusal::NotLeader(route)) => format!("refused: not the leader; {:?} is", route.leader),
+        DataReply::Refused(Refusal { cause: RefusalCause::NotLeader(route), .. }) => {
+            format!("refused: not the leader; {:?} is", route.leader)
+        }
         DataReply::Refused(refusal) => format!("refused: {refusal}"),
         DataReply::Unknown(why) => format!("unknown: {why}"),
     }

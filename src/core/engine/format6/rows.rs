@@ -143,6 +143,7 @@ impl From<OldStore> for StoreInfo {
             heartbeat_ms: HEARTBEAT_MS,
             state: old.state.into(),
             heard_ms_ago: old.heard_ms_ago,
+            ..StoreInfo::default()
         }
     }
 }

@@ -39,6 +39,7 @@ use crate::{
         tree::cold_pages::{self, OnMiss},
     },
     env::{File, ReadFault},
+    released::sentences::ZEROED,
     threshold::{Threshold, threshold},
 };
 
@@ -60,9 +61,6 @@ const HEAD_BYTES: usize = 2 * BLOCK_BYTES;
 /// Shows that the file has this layout. It follows the header.
 const MARK: [u8; 8] = *b"MKV-0010";
 const MARK_AT: usize = SUM_BYTES + BLOCK_BYTES;
-
-/// The words for a block that redb needs, and that is zeroed with its checksum. No check of all blocks can find it.
-pub const ZEROED: &str = "has only zeros";
 
 /// The position in redb's header of four numbers: the pages of a region's head and of its data, the full regions, and
 /// the pages of data in the last region. Check this again when redb is upgraded.

@@ -68,8 +68,8 @@ fn mistake(user: &User) -> Option<String> {
         return Some(format!("the name {:?}: {valid}", user.name));
     }
     let is_long = user.grants.iter().any(|grant| grant.prefix.len() > PREFIX_BYTES_MAX);
-    // A user with all its prefixes must still be able to get a new token.
-    let counted = user.grants.len() - user.old_tokens().count() - usize::from(user.has_backup_right());
+    // Members with older builds count a keyspace as a prefix, and all members must refuse the same commands.
+    let counted = user.grants.len() + usize::from(user.keyspace.is_some());
     let is_over = is_long || counted > GRANTS_MAX;
     is_over.then(|| format!("{GRANTS_MAX} prefixes of {PREFIX_BYTES_MAX} bytes are valid"))
 }

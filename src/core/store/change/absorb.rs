@@ -21,7 +21,7 @@ use crate::{
         lifecycle::replica::{Replica, Replicas},
     },
     types::{Fact, Peer, ReplicaId, Shard, ShardId, StoreId},
-    wire::{DataReply, Frozen, RaftMessage, RangeAnswer, Refusal, decode},
+    wire::{DataReply, Frozen, RaftMessage, RangeAnswer, Refusal},
 };
 
 /// The replicas of a store that take part in a merge as its left shard.
@@ -141,8 +141,8 @@ impl Claims<'_> {
 /// The answer to an `Absorb` that needs no entry in the log of `shard`.
 pub fn judge_absorb(shard: ShardId, right: &Frozen, only_asks: bool, replicas: &Replicas) -> Option<DataReply> {
     let own = replicas.group(shard)?.machine()?;
-    let sent = if only_asks { decode::<KvMachine>(&right.machine).ok() } else { KvMachine::of_frozen(right) };
-    let invalid = |why: &str| Some(DataReply::Refused(Refusal::Invalid(why.into())));
+    let sent = if only_asks { KvMachine::decode(&right.machine).ok() } else { KvMachine::of_frozen(right) };
+    let invalid = |why: &str| Some(DataReply::Refused(Refusal::invalid(why.into())));
     let Some(right) = sent.as_ref().map(KvMachine::shard).filter(|right| right.is_sound()) else {
         return invalid("the rows of a frozen shard are not those that it has counted");
     };

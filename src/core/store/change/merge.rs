@@ -26,7 +26,7 @@ use crate::{
     },
     threshold::{Threshold, threshold},
     types::{Instant, KeyRange, Shard, ShardId},
-    wire::{DataReply, Frozen, Op, RangeAnswer, Refusal},
+    wire::{DataReply, Frozen, Op, RangeAnswer, Refusal, RefusalCause},
 };
 
 /// Bytes of rows that one turn reads, and one shard more.
@@ -100,15 +100,15 @@ impl Merges {
         cx: &Context,
     ) -> Result<(), Refusal> {
         let group = cx.replicas.group(shard).expect("the caller has looked");
-        let machine = group.machine().ok_or(Refusal::NoSuchShard(shard))?;
+        let machine = group.machine().ok_or(RefusalCause::NoSuchShard(shard))?;
         if !group.leads() {
-            return Err(Refusal::NotLeader(Box::new(route(group).expect("it has a machine"))));
+            return Err(RefusalCause::NotLeader(Box::new(route(group).expect("it has a machine"))).into());
         }
         if machine.shard().range.start != key {
-            return Err(Refusal::Invalid(format!("key: no shard begins there; it lies within {shard}")));
+            return Err(Refusal::invalid(format!("key: no shard begins there; it lies within {shard}")));
         }
         if machine.has_deleted_ranges() || is_splitting {
-            return Err(Refusal::Overloaded(format!("{shard} is being split, or sweeps deleted rows")));
+            return Err(Refusal::overloaded(format!("{shard} is being split, or sweeps deleted rows")));
         }
         self.begin(shard, Some(ticket), cx);
         Ok(())
@@ -136,7 +136,7 @@ impl Merges {
     /// Ends a job. A shard that may be frozen is merged all the same.
     pub fn end(&mut self, shard: ShardId, why: &str, out: &mut StoreReady) {
         let reply = match self.jobs.get(&shard).map(|job| &job.stage) {
-            Some(Stage::Measuring) => DataReply::Refused(Refusal::Unavailable(format!("{shard} {why}"))),
+            Some(Stage::Measuring) => DataReply::Refused(Refusal::unavailable(format!("{shard} {why}"))),
             _ => DataReply::Unknown(format!("{shard} {why}; if it is frozen, the merge goes on")),
         };
         self.answer(shard, reply, out);
@@ -188,7 +188,7 @@ impl Merges {
         let bytes_max = if machine.is_frozen() { usize::MAX } else { Frozen::BYTES_MAX as usize };
         let Some(rows) = rows_of(view, &machine.shard().range, bytes_max, budget)? else {
             let why = format!("{shard} has over {bytes_max} bytes of rows; only a smaller shard is merged");
-            self.answer(shard, DataReply::Refused(Refusal::Invalid(why)), cx.out);
+            self.answer(shard, DataReply::Refused(Refusal::invalid(why)), cx.out);
             self.jobs.remove(&shard);
             return Ok(Advanced::TooLarge);
         };

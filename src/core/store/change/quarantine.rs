@@ -35,7 +35,7 @@ use crate::{
         lifecycle::replica::{Quarantined, Replicas},
     },
     types::{KeyRange, ReplicaId, Shard, ShardId, StoreId},
-    wire::{MembershipAsk, decode},
+    wire::MembershipAsk,
 };
 
 /// Quarantined replicas in one report. More are reported when these were replaced.
@@ -106,6 +106,6 @@ impl Replicas {
 
 /// The descriptor in a row, if it can be decoded and names this shard.
 fn descriptor(shard: ShardId, row: &GroupRow) -> Option<Shard> {
-    let machine: KvMachine = row.is_initialised().then(|| decode(&row.machine).ok())??;
+    let machine = row.is_initialised().then(|| KvMachine::decode(&row.machine).ok())??;
     Some(machine.shard().clone()).filter(|found| found.id == shard)
 }

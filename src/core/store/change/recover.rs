@@ -24,7 +24,7 @@ use crate::{
         lifecycle::replica::{Replicas, State},
     },
     types::{Epoch, Fact, Instant, KeyRange, ReplicaId, Shard, ShardId},
-    wire::{Leaderless, RaftMessage, Recovery, decode},
+    wire::{Leaderless, RaftMessage, Recovery},
 };
 
 /// A shard counts as living for this many election time-outs after a message of its leader.
@@ -293,7 +293,7 @@ impl Store {
         Shard { id, range, epoch, peers }: Shard,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
-        let machine: &KvMachine = &decode(&rows.machine)?;
+        let machine = &KvMachine::decode(&rows.machine)?;
         // A split in the log may have taken keys away that Prophet did not know of, or the log lacks a merge.
         let shared = range.shared_with(rows.range()).expect("the source was found by these keys");
         let epoch = Epoch { version: epoch.version + u64::from(shared != range), ..epoch };

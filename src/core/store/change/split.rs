@@ -30,7 +30,7 @@ use crate::{
     },
     threshold::{Threshold, threshold},
     types::{Epoch, Fact, Instant, KeyRange, ReplicaId, Shard, ShardId},
-    wire::{Answer, DataReply, Refusal, Written, decode},
+    wire::{Answer, DataReply, Refusal, RefusalCause, Written},
 };
 
 /// Bytes of rows that one turn reads.
@@ -182,7 +182,7 @@ impl Splits {
         let late = |job: &Job| !job.is_due() && now.since(job.since) > PATIENCE;
         let late: Vec<_> = self.jobs.iter().filter(|(_, job)| late(job)).map(|(shard, _)| *shard).collect();
         for shard in late {
-            self.end(shard, Refusal::Unavailable("the split was not done in time".into()), cx);
+            self.end(shard, Refusal::unavailable("the split was not done in time".into()), cx);
         }
         for (shard, group) in cx.replicas.groups().filter(|(_, group)| group.leads()) {
             if self.jobs.len() >= JOBS_MAX.get() {
@@ -215,23 +215,23 @@ impl Splits {
         cx: &mut Context,
     ) -> Result<(), Refusal> {
         let group = cx.replicas.group(shard).expect("the caller has looked");
-        let machine = group.machine().ok_or(Refusal::NoSuchShard(shard))?;
+        let machine = group.machine().ok_or(RefusalCause::NoSuchShard(shard))?;
         let Shard { range, epoch, peers, .. } = machine.shard();
         if !group.leads() {
-            return Err(Refusal::NotLeader(Box::new(route(group).expect("it has a machine"))));
+            return Err(RefusalCause::NotLeader(Box::new(route(group).expect("it has a machine"))).into());
         }
         if key <= range.start {
-            return Err(Refusal::Invalid(format!(
+            return Err(Refusal::invalid(format!(
                 "key: {shard} begins there already, so there is nothing to split off"
             )));
         }
         if self.jobs.contains_key(&shard) {
-            return Err(Refusal::Unavailable(format!("{shard} is being split just now")));
+            return Err(Refusal::unavailable(format!("{shard} is being split just now")));
         }
         let is_grown = machine.is_grown();
         planted!(SplitWhileGrown, let is_grown = false);
         if is_grown {
-            return Err(Refusal::Overloaded(format!("a replica of {shard} has not applied its last merge yet")));
+            return Err(Refusal::overloaded(format!("a replica of {shard} has not applied its last merge yet")));
         }
         if pins {
             cx.out.send_before_commit.push(Send::AskSplitIds { shard, replicas: peers.len() as u32 });
@@ -249,14 +249,14 @@ impl Splits {
         // A new shard has no replica here yet.
         match ids.filter(|(new, _)| cx.replicas.get(*new).is_none()) {
             Some(ids) => job.stage = Stage::Named(ids),
-            None => self.end(shard, Refusal::Unavailable("Prophet gives no ids for a split just now".into()), cx),
+            None => self.end(shard, Refusal::unavailable("Prophet gives no ids for a split just now".into()), cx),
         }
     }
 
     /// The job's command was proposed under `token`, or refused.
     pub fn proposed(&mut self, shard: ShardId, token: Option<u64>, cx: &mut Context) {
         if token.is_none() {
-            return self.end(shard, Refusal::Unavailable(format!("{shard} takes no proposals just now")), cx);
+            return self.end(shard, Refusal::unavailable(format!("{shard} takes no proposals just now")), cx);
         }
         let job = self.jobs.get_mut(&shard).expect("it has just given its command");
         assert!(matches!(job.stage, Stage::Preparing(_) | Stage::Splitting(_)), "{shard}: its split has no command");
@@ -286,7 +286,7 @@ impl Splits {
                 let reply = DataReply::Unknown("leadership was lost before the split was decided".into());
                 cx.out.send_after_commit.extend(ticket.map(|ticket| Send::Reply { ticket, reply }));
             }
-            _ => self.end(shard, Refusal::Unavailable(format!("{shard} changed while it was being split")), cx),
+            _ => self.end(shard, Refusal::unavailable(format!("{shard} changed while it was being split")), cx),
         }
     }
 
@@ -328,7 +328,7 @@ impl Splits {
     ) -> Result<Option<Command>, EngineError> {
         let led = cx.replicas.group(shard).filter(|group| group.leads()).and_then(Group::machine);
         if led.is_none_or(|machine| machine.shard().epoch != self.jobs[&shard].epoch) {
-            self.end(shard, Refusal::Unavailable(format!("{shard} changed while it was being split")), cx);
+            self.end(shard, Refusal::unavailable(format!("{shard} changed while it was being split")), cx);
             return Ok(None);
         }
         let job = self.jobs.get_mut(&shard).expect("listed by the caller");
@@ -378,7 +378,7 @@ impl Splits {
         let Some(boundary) = boundary else {
             let why =
                 "key: a key stays in the shard of its write ids, and the head of an etcd keyspace in that of its log";
-            self.end(shard, Refusal::Invalid(why.into()), cx);
+            self.end(shard, Refusal::invalid(why.into()), cx);
             return Ok(());
         };
         (job.key, job.stage, job.since) = (Some(boundary.into()), Stage::Asking, cx.now);
@@ -398,7 +398,7 @@ impl Splits {
         let Stage::Counting(ids, scan) = &mut job.stage else { return Ok(None) };
         if scan.is_none() {
             let Some(row) = GroupRow::read(view, shard)? else { return Ok(None) };
-            let machine: KvMachine = decode(&row.machine)?;
+            let machine = KvMachine::decode(&row.machine)?;
             // The preparation is committed, but may not be in this view yet.
             let Some(ours) = machine.preparation().filter(|preparation| preparation.shard == ids.0) else {
                 return Ok(None);
@@ -432,6 +432,6 @@ impl Feature for Splits {
 
     fn replica_gone(&mut self, shard: ShardId, cx: &mut Context) {
         self.single.remove(&shard);
-        self.end(shard, Refusal::Unavailable(format!("the replica of {shard} is gone")), cx);
+        self.end(shard, Refusal::unavailable(format!("the replica of {shard} is gone")), cx);
     }
 }

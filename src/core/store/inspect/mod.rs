@@ -191,7 +191,7 @@ fn replica(shard: ShardId, row: &[u8]) -> Result<Option<KvMachine>, EngineError>
     if !row.is_initialised() {
         return Ok(None);
     }
-    let machine: KvMachine = decode(&row.machine)?;
+    let machine = KvMachine::decode(&row.machine)?;
     if machine.shard().id != shard {
         return Err(EngineError::Damaged(format!("its row is that of {}", machine.shard().id)));
     }

@@ -48,7 +48,7 @@ pub fn rescue_with(
     let owners = owners(view, &mut Inspection::default())?;
     let (mut committed, mut deleting) = (Vec::new(), Vec::new());
     for row in view.scan(Table::Group, &[], &[])? {
-        let machine = decode::<GroupRow>(&row?.1).and_then(|group| decode::<KvMachine>(&group.machine));
+        let machine = decode::<GroupRow>(&row?.1).and_then(|group| KvMachine::decode(&group.machine));
         deleting.extend(machine.ok().filter(KvMachine::has_deleted_ranges));
     }
     let mut left = owners.iter().peekable();

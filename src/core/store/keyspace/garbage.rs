@@ -15,20 +15,14 @@ use bytes::Bytes;
 use crate::{
     engine::{Batch, EngineError, Table, View},
     planted,
+    released::garbage::{Origin, key, parse_key},
     store::budget::{Budget, clear},
     types::{KeyRange, ReplicaId, ShardId},
     wire::{decode, encode},
 };
 
-/// The replica that owned the rows.
-type Owner = (ShardId, ReplicaId);
-
-/// Stands for the owner of spared rows, so that a start spares them again. The replica that has lost them lives on, and
-/// its own id is needed when it is destroyed.
-const SPARED: ReplicaId = ReplicaId(u64::MAX);
-
-/// Stands for the owner of rows that an incoming snapshot writes in place.
-const UNFINISHED: ReplicaId = ReplicaId(u64::MAX - 1);
+/// The shard that owned the rows, and how they became garbage.
+type Owner = (ShardId, Origin);
 
 /// Rows are spared for so many election timeouts, and so many times as long while a replica waits for its data.
 const SPARED_ELECTIONS: u64 = 4;
@@ -45,10 +39,6 @@ pub struct Garbage {
     spared_ticks: u64,
 }
 
-fn key((shard, replica): Owner) -> Vec<u8> {
-    [shard.0.to_be_bytes(), replica.0.to_be_bytes()].concat()
-}
-
 impl Garbage {
     /// The garbage on disk.
     pub fn open(view: &View) -> Result<Garbage, EngineError> {
@@ -56,48 +46,53 @@ impl Garbage {
         for row in view.scan(Table::Garbage, &[], &[])? {
             let (key, value) = row?;
             let damaged = || EngineError::Damaged(format!("the row {key:?} of the garbage"));
-            let (shard, replica) = key.split_at_checked(8).ok_or_else(damaged)?;
-            let number = |bytes: &[u8]| bytes.try_into().map(u64::from_be_bytes).map_err(|_| damaged());
             let range = if value.is_empty() { None } else { Some(decode(&value)?) };
-            ranges.insert((ShardId(number(shard)?), ReplicaId(number(replica)?)), range);
+            ranges.insert(parse_key(&key).ok_or_else(damaged)?, range);
         }
         Ok(Garbage { ranges, next: None, spared_ticks: 0 })
     }
 
     /// The rows of `range` lose their owner in this batch.
     pub fn add(&mut self, shard: ShardId, replica: ReplicaId, range: KeyRange, batch: &mut Batch) {
-        batch.put(Table::Garbage, key((shard, replica)), encode(&range).into());
-        self.ranges.insert((shard, replica), Some(range));
+        batch.put(Table::Garbage, key(shard, Origin::Replica(replica)), encode(&range).into());
+        self.ranges.insert((shard, Origin::Replica(replica)), Some(range));
     }
 
     /// A snapshot of `shard` begins to write its rows into `range`. They are garbage only on the disk, so that the next
     /// start removes them, in any release.
     pub fn mark_unfinished(shard: ShardId, range: &KeyRange, batch: &mut Batch) {
         planted!(KeepUnfinishedRows, return);
-        batch.put(Table::Garbage, key((shard, UNFINISHED)), encode(range).into());
+        batch.put(Table::Garbage, key(shard, Origin::UnfinishedSnapshot), encode(range).into());
     }
 
     /// That snapshot is complete, and this batch records its installation.
     pub fn mark_finished(shard: ShardId, batch: &mut Batch) {
-        batch.delete(Table::Garbage, key((shard, UNFINISHED)));
+        batch.delete(Table::Garbage, key(shard, Origin::UnfinishedSnapshot));
     }
 
     /// That snapshot is given up, so its rows are swept now.
     pub fn add_unfinished(&mut self, shard: ShardId, range: KeyRange) {
-        let earlier = self.ranges.insert((shard, UNFINISHED), Some(range));
+        let earlier = self.ranges.insert((shard, Origin::UnfinishedSnapshot), Some(range));
         assert!(earlier.is_none(), "{shard}: a snapshot has written its rows before those of the last one were swept");
     }
 
     /// The ranges of the snapshots that are marked as unfinished. One that is given up has its mark until it is swept.
     pub fn unfinished(view: &View) -> Result<Vec<KeyRange>, EngineError> {
         let ranges = Garbage::open(view)?.ranges.into_iter();
-        Ok(ranges.filter(|((_, replica), _)| *replica == UNFINISHED).filter_map(|(_, range)| range).collect())
+        Ok(ranges
+            .filter(|((_, origin), _)| *origin == Origin::UnfinishedSnapshot)
+            .filter_map(|(_, range)| range)
+            .collect())
     }
 
     /// Rows somewhere lose their owner in this batch; the replica's range could not be read.
     pub fn add_unknown(&mut self, shard: ShardId, replica: ReplicaId, batch: &mut Batch) {
-        batch.put(Table::Garbage, key((shard, replica)), Bytes::new());
-        self.ranges.insert((shard, replica), None);
+        self.add_without_range(shard, Origin::Replica(replica), batch);
+    }
+
+    fn add_without_range(&mut self, shard: ShardId, origin: Origin, batch: &mut Batch) {
+        batch.put(Table::Garbage, key(shard, origin), Bytes::new());
+        self.ranges.insert((shard, origin), None);
     }
 
     /// The replica of `shard` is about to skip a split. Its rows of the other half stay for a while, and occupy no
@@ -110,26 +105,26 @@ impl Garbage {
     /// Some rows of `shard` lose their owner in this batch, and their keys are not to be occupied. They go with all
     /// rows without an owner.
     pub fn add_unowned(&mut self, shard: ShardId, batch: &mut Batch) {
-        self.add_unknown(shard, SPARED, batch);
+        self.add_without_range(shard, Origin::Spared, batch);
         // A sweep under way may have passed these rows.
         self.next = None;
     }
 
     /// Whether rows of this replica are still to be swept. It can have only one such range at a time.
     pub fn has(&self, shard: ShardId, replica: ReplicaId) -> bool {
-        self.ranges.contains_key(&(shard, replica))
+        self.ranges.contains_key(&(shard, Origin::Replica(replica)))
     }
 
     /// Spared rows get their whole time again. After a start the other nodes may need that time to start too.
     pub fn renew_sparing(&mut self, election_ticks: u64) {
-        if self.ranges.keys().any(|(_, replica)| *replica == SPARED) {
+        if self.ranges.keys().any(|(_, origin)| *origin == Origin::Spared) {
             self.spared_ticks = SPARED_ELECTIONS * WAITING_FACTOR * election_ticks;
         }
     }
 
     /// Whether the rows that `shard` has lost by a skipped split are left to a sweep.
     pub fn has_spared(&self, shard: ShardId) -> bool {
-        self.has(shard, SPARED)
+        self.ranges.contains_key(&(shard, Origin::Spared))
     }
 
     pub fn is_sparing(&self) -> bool {
@@ -187,7 +182,7 @@ impl Garbage {
         self.next = None;
         self.ranges.remove(&owner);
         planted!(OverlappedDestroy, return Ok(()));
-        batch.delete(Table::Garbage, key(owner));
+        batch.delete(Table::Garbage, key(owner.0, owner.1));
         Ok(())
     }
 }

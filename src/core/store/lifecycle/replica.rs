@@ -10,7 +10,7 @@ use crate::{
     shard::KvMachine,
     store::{by_shard::ByShard, route},
     types::{Epoch, KeyRange, Peer, ReplicaId, Shard, ShardId, ShardRoute, StoreId},
-    wire::{RaftMessage, Refusal, SnapshotId},
+    wire::{RaftMessage, Refusal, RefusalCause, SnapshotId},
 };
 
 /// A shard as Prophet heard of it last.
@@ -263,18 +263,18 @@ impl Replicas {
     pub fn refusal_of(&self, shard: ShardId, refused: Refused) -> Refusal {
         match self.group(shard).and_then(route) {
             Some(here) => refusal(refused, here),
-            None => Refusal::NoSuchShard(shard),
+            None => RefusalCause::NoSuchShard(shard).into(),
         }
     }
 }
 
 fn refusal(refused: Refused, here: ShardRoute) -> Refusal {
     match refused {
-        Refused::NotLeader => Refusal::NotLeader(Box::new(here)),
-        Refused::Overloaded => Refusal::Overloaded(refused.to_string()),
+        Refused::NotLeader => RefusalCause::NotLeader(Box::new(here)).into(),
+        Refused::Overloaded => Refusal::overloaded(refused.to_string()),
         Refused::Transferring | Refused::ChangePending | Refused::IsLeader | Refused::NeededVoter => {
-            Refusal::Unavailable(refused.to_string())
+            Refusal::unavailable(refused.to_string())
         }
-        Refused::TooLarge => Refusal::Invalid(format!("the request is {refused}")),
+        Refused::TooLarge => Refusal::invalid(format!("the request is {refused}")),
     }
 }

@@ -27,7 +27,7 @@ use crate::{
         pinned_view::PinnedView,
     },
     types::{Incarnation, ShardId, StoreId},
-    wire::{Answer, DataReply, HeldView, Refusal},
+    wire::{Answer, DataReply, HeldView, Refusal, RefusalCause},
 };
 
 /// Ticks after which a view is given up if no page is asked for, ten seconds by default.
@@ -87,7 +87,7 @@ impl Exports {
             return reply;
         }
         if self.len() >= config.snapshots_max.div_ceil(2) {
-            return DataReply::Refused(Refusal::Overloaded("too many exports are under way in this store".into()));
+            return DataReply::Refused(Refusal::overloaded("too many exports are under way in this store".into()));
         }
         self.begun += 1;
         let time = matches!(&reply, DataReply::Done(Answer::Exported(page)) if page.ttls.is_some()).then_some(time);
@@ -109,13 +109,13 @@ impl Exports {
         let is_ours = self.has(held, cx);
         let Some(export) = self.under_way.get_mut(&held.number).filter(|_| is_ours) else {
             probe!(Backups, "a page is asked for of an export that is over");
-            return Err(Refusal::Invalid("this export is over; begin the shard again".into()));
+            return Err(Refusal::invalid("this export is over; begin the shard again".into()));
         };
         export.view.mark_used();
         // The router has asked again, since the answer took too long.
         let earlier = export.asked.replace(Asked { ticket, from, bytes_max });
         if let Some(Asked { ticket, .. }) = earlier {
-            cx.out.reply(ticket, DataReply::Refused(Refusal::Unavailable("this page was asked for again".into())));
+            cx.out.reply(ticket, DataReply::Refused(Refusal::unavailable("this page was asked for again".into())));
         }
         Ok(())
     }
@@ -154,20 +154,20 @@ impl Exports {
             damage: None,
         };
         let Some(export) = self.under_way.get_mut(&held.number) else {
-            return Ok(refused(Refusal::Unavailable("this export has ended while its page was read".into())));
+            return Ok(refused(Refusal::unavailable("this export has ended while its page was read".into())));
         };
         export.view.mark_used();
         let mut damage = None;
         let reply = match reply {
-            Err(why) => DataReply::Refused(Refusal::Panicked(why)),
+            Err(why) => DataReply::Refused(Refusal::new(RefusalCause::Panicked, why)),
             Ok(Err(EngineError::Damaged(why))) => {
                 damage = Some((export.shard, why));
-                DataReply::Refused(Refusal::Unavailable("a row is damaged".into()))
+                DataReply::Refused(Refusal::unavailable("a row is damaged".into()))
             }
             // The router asks for the page again.
             Ok(Err(EngineError::DamagedValue(key))) => return Ok(refused(known.refusal(&key))),
             Ok(read) => read?.unwrap_or_else(|NotOwned| {
-                DataReply::Refused(Refusal::Invalid("the shard of this export does not have that key".into()))
+                DataReply::Refused(Refusal::invalid("the shard of this export does not have that key".into()))
             }),
         };
         // The router may have asked for this page again while it was read.
@@ -183,7 +183,7 @@ impl Exports {
         {
             out.reply(
                 ticket,
-                DataReply::Refused(Refusal::Unavailable("the disk needs the space of this export".into())),
+                DataReply::Refused(Refusal::unavailable("the disk needs the space of this export".into())),
             );
         }
     }
@@ -207,7 +207,7 @@ impl Feature for Exports {
         let ended = self.under_way.extract_if(.., |_, export| export.shard == shard);
         let asked: Vec<_> = ended.filter_map(|(_, export)| export.asked).collect();
         for Asked { ticket, .. } in asked {
-            cx.out.reply(ticket, DataReply::Refused(Refusal::Unavailable("the replica was quarantined".into())));
+            cx.out.reply(ticket, DataReply::Refused(Refusal::unavailable("the replica was quarantined".into())));
         }
     }
 

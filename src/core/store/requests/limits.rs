@@ -21,10 +21,10 @@ pub fn check_load(op: &Op, waiting: &WaitingRequests, config: &StoreConfig) -> R
     let most = if op.bytes() <= most / SHORT_PART { most + most / SPARE_PART } else { most };
     if !op.is_read() && !is_ending && bytes > 0 && bytes + op.bytes() > most {
         let why = "too many bytes wait in this store (limits.memory-max)";
-        return Err(Refusal::Overloaded(why.into()));
+        return Err(Refusal::overloaded(why.into()));
     }
     if waiting.len() >= config.requests_max && !is_ending {
-        return Err(Refusal::Overloaded("too many requests wait in this store".into()));
+        return Err(Refusal::overloaded("too many requests wait in this store".into()));
     }
     Ok(())
 }
@@ -37,22 +37,22 @@ pub fn check_limits(op: &Op, config: &StoreConfig) -> Result<(), Refusal> {
         // The start of a range may lie just behind the longest key.
         let is_empty = matches!(&**op, RangeOp::Merge(key) if key.is_empty())
             || matches!(&**op, RangeOp::List { range, .. } | RangeOp::Delete(range) if !range.contains(&range.start));
-        return if is_empty { Err(Refusal::Invalid("the range or the key is empty".into())) } else { Ok(()) };
+        return if is_empty { Err(Refusal::invalid("the range or the key is empty".into())) } else { Ok(()) };
     }
     let key_bytes = op.key().len();
     // A page begins where the last one ended: behind the longest key, or at a key from before the limit was lowered.
     let is_page = matches!(op, Op::Scan { .. } | Op::Export { .. });
     if !is_page && !(1..=config.key_bytes_max).contains(&key_bytes) {
         let max = config.key_bytes_max;
-        return Err(Refusal::Invalid(format!("key: {key_bytes} bytes; 1 to {max} are valid")));
+        return Err(Refusal::invalid(format!("key: {key_bytes} bytes; 1 to {max} are valid")));
     }
     let (value_bytes, max) = (op.value_bytes(), config.value_bytes_max);
     if value_bytes > max {
-        return Err(Refusal::Invalid(format!("value: {value_bytes} bytes; 0 to {max} are valid")));
+        return Err(Refusal::invalid(format!("value: {value_bytes} bytes; 0 to {max} are valid")));
     }
     match op {
         Op::Scan { range, .. } if !range.end.is_empty() && range.end < range.start => {
-            Err(Refusal::Invalid("a scan that ends before it begins".into()))
+            Err(Refusal::invalid("a scan that ends before it begins".into()))
         }
         _ => Ok(()),
     }
@@ -63,7 +63,7 @@ fn check_transaction(op: &TxnOp, config: &StoreConfig) -> Result<(), Refusal> {
     let primary = if let TxnOp::Lock(take) = op { Some(&take.owner.primary) } else { None };
     let (key_max, value_max) = (config.key_bytes_max, config.value_bytes_max);
     let mut keys = op.keys().filter(|key| Some(*key) != primary && !op.is_ending());
-    keys.try_for_each(|key| Program::check_key(key, key_max)).map_err(Refusal::Invalid)?;
+    keys.try_for_each(|key| Program::check_key(key, key_max)).map_err(Refusal::invalid)?;
     let Some(program) = op.program() else { return Ok(()) };
-    program.value_lengths().try_for_each(|bytes| Program::check_value(bytes, value_max)).map_err(Refusal::Invalid)
+    program.value_lengths().try_for_each(|bytes| Program::check_value(bytes, value_max)).map_err(Refusal::invalid)
 }

@@ -30,7 +30,7 @@ use crate::{
         lifecycle::replica::Replicas,
     },
     types::{Instant, KeyRange, ShardId},
-    wire::{DataReply, LockOwner, LongLock, Op, Refusal, Take, TxnAnswer, TxnId, TxnOp},
+    wire::{DataReply, LockOwner, LongLock, Op, Refusal, RefusalCause, Take, TxnAnswer, TxnId, TxnOp},
 };
 
 /// A lock that has been known for this long is reported to the node, which looks after its transaction.
@@ -77,7 +77,7 @@ impl Line {
     fn refuse_own(&mut self, id: TxnId, cx: &mut Context) {
         let is_own = |op: &Op| matches!(op, Op::Txn(op) if matches!(&**op, TxnOp::Lock(take) if take.owner.id == id));
         for (_, request) in self.writes.extract_if(.., |_, request| is_own(&request.op)) {
-            refuse(request, Refusal::Locked, cx);
+            refuse(request, RefusalCause::Locked.into(), cx);
         }
     }
 
@@ -228,7 +228,7 @@ impl LockTable {
         };
         let is_its = |op: &TxnOp| matches!(op, TxnOp::Lock(take) if take.owner.id.store == id.store);
         for (_, request) in line.writes.extract_if(.., |_, request| matches!(&request.op, Op::Txn(op) if is_its(op))) {
-            refuse(request, Refusal::Locked, cx);
+            refuse(request, RefusalCause::Locked.into(), cx);
         }
     }
 
@@ -256,7 +256,7 @@ impl LockTable {
         }
         // A tick would refuse it too late, and its sender could not know that it did not happen.
         if !request.op.may_repeat() && request.until < next_refusals(cx) {
-            return Some(Send::Reply { ticket, reply: DataReply::Refused(Refusal::Locked) });
+            return Some(Send::Reply { ticket, reply: DataReply::Refused(RefusalCause::Locked.into()) });
         }
         probe!(Transactions, request.op.is_read(), "a read waits for a held key");
         probe!(Transactions, !request.op.is_read(), "a write waits for a held key");
@@ -333,7 +333,7 @@ impl LockTable {
                 }
             }
         }
-        late.into_iter().for_each(|request| refuse(request, Refusal::Locked, cx));
+        late.into_iter().for_each(|request| refuse(request, RefusalCause::Locked.into(), cx));
         invariant!(
             self.requests().all(|request| request.until > cx.now),
             "a request waits for a lock past its deadline"

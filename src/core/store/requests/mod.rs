@@ -33,7 +33,7 @@ use crate::{
     shard::{Blocked, Command, Proposal, Reply, ShardView, Transacted, Unread},
     threshold::{Threshold, threshold},
     types::{ClusterVersion, Fact, KeyRange, Shard, ShardRoute, Stale},
-    wire::{Answer, DataReply, DataRequest, Found, Op, RangeOp, Refusal, TxnAnswer, Written},
+    wire::{Answer, DataReply, DataRequest, Found, Op, RangeOp, Refusal, RefusalCause, TxnAnswer, Written},
 };
 
 /// Routes in one refusal.
@@ -83,12 +83,16 @@ impl Store {
             return self.features.exports.ask(ticket, view, from, bytes_max, &mut context!(self));
         }
         if let Some(bad) = self.replicas.quarantined(shard) {
-            return Err(Refusal::Unavailable(format!("the replica of {shard} is quarantined: {}", bad.why)));
+            return Err(Refusal::unavailable(format!("the replica of {shard} is quarantined: {}", bad.why)));
         }
         let Some((group, here)) = self.replicas.group(shard).and_then(|group| Some((group, group.machine()?.shard())))
         else {
             let routes = self.routes_between(None, op.key());
-            return Err(if routes.is_empty() { Refusal::NoSuchShard(shard) } else { Refusal::StaleEpoch(routes) });
+            return Err(if routes.is_empty() {
+                RefusalCause::NoSuchShard(shard).into()
+            } else {
+                RefusalCause::StaleEpoch(routes).into()
+            });
         };
         let is_stale = here.epoch.version != epoch_version || !here.range.contains(op.key());
         planted!(DropRangeCheck if op.is_read(), let is_stale = false);
@@ -97,20 +101,22 @@ impl Store {
             let routes = self.routes_between(Some(here), op.key());
             invariant!(!routes.is_empty() || !here.range.contains(op.key()), "{shard}: a refusal lacks its route");
             self.note_stale(shard, Stale::Route);
-            return Err(Refusal::StaleEpoch(routes));
+            return Err(RefusalCause::StaleEpoch(routes).into());
         }
         let is_removed = here.peer(group.replica()).is_none();
         planted!(ReadAfterRemoval, let is_removed = false);
         if is_removed {
             let (_, term) = group.routed_leadership();
-            return Err(Refusal::NotLeader(Box::new(ShardRoute { shard: here.clone(), leader: None, term })));
+            return Err(
+                RefusalCause::NotLeader(Box::new(ShardRoute { shard: here.clone(), leader: None, term })).into()
+            );
         }
         let is_merging = self.is_merging(shard);
         planted!(FrozenReads if op.is_read(), let is_merging = false);
         planted!(FrozenWrites | FrozenAbsorbs if !op.is_read(), let is_merging = false);
         if is_merging {
             probe!(Routing, "a request reaches a shard that is being merged");
-            return Err(Refusal::Unavailable(format!("{shard} is being merged into the shard before it")));
+            return Err(Refusal::unavailable(format!("{shard} is being merged into the shard before it")));
         }
         if let Some(key) = group.stalled_at() {
             return Err(self.damage.refusal(key));
@@ -255,7 +261,7 @@ impl Store {
     pub(super) fn answer_unknown(&mut self, token: u64, why: &str) {
         if let Some(waiting) = self.waiting.remove(token) {
             let reply = if waiting.op.is_read() {
-                DataReply::Refused(Refusal::Unavailable(why.into()))
+                DataReply::Refused(Refusal::unavailable(why.into()))
             } else {
                 DataReply::Unknown(why.into())
             };
@@ -306,18 +312,23 @@ impl Store {
             }
             Outcome::Applied(Reply::Range(answer)) => answer.into(),
             Outcome::Applied(Reply::Deleted { end, is_at_boundary }) => ranges::deleted(op, end, is_at_boundary).into(),
-            Outcome::Applied(Reply::Later(why)) => DataReply::Refused(Refusal::Overloaded(why)),
+            Outcome::Applied(Reply::Later(why)) => DataReply::Refused(Refusal::overloaded(why)),
             Outcome::Applied(Reply::Done) => DataReply::Done(Answer::Written(Written::DONE)),
             Outcome::Applied(Reply::Prepared | Reply::Expired(_)) => {
                 DataReply::Unknown("another command took the write's place".into())
             }
             Outcome::Applied(Reply::Crowded) => {
-                DataReply::Refused(Refusal::Overloaded("other transactions copy long values".into()))
+                DataReply::Refused(Refusal::overloaded("other transactions copy long values".into()))
             }
-            Outcome::Applied(Reply::KeyIsBusy(why)) => DataReply::Refused(Refusal::KeyIsBusy(why)),
-            Outcome::Applied(Reply::Invalid(why)) => DataReply::Refused(Refusal::Invalid(why)),
+            Outcome::Applied(Reply::KeyIsBusy(busy)) => {
+                DataReply::Refused(Refusal::new(RefusalCause::KeyIsBusy(Some(busy)), busy.to_string()))
+            }
+            Outcome::Applied(Reply::StaleNumber(stale)) => {
+                DataReply::Refused(Refusal::new(RefusalCause::StaleNumber(stale), stale.to_string()))
+            }
+            Outcome::Applied(Reply::Invalid(why)) => DataReply::Refused(Refusal::invalid(why)),
             Outcome::Applied(Reply::StaleEpoch(current) | Reply::Changed(current)) => {
-                DataReply::Refused(Refusal::StaleEpoch(self.routes_between(Some(&current), op.key())))
+                DataReply::Refused(RefusalCause::StaleEpoch(self.routes_between(Some(&current), op.key())).into())
             }
             Outcome::Refused(refused) => DataReply::Refused(self.replicas.refusal_of(shard, refused)),
             Outcome::Unknown => DataReply::Unknown("leadership was lost before the write was decided".into()),
@@ -340,7 +351,7 @@ impl Store {
         if !self.may_answer_more() {
             self.waiting.remove(token);
             let why = "too many bytes are being read at once (limits.memory-max)".into();
-            return Ok(Some(Send::Reply { ticket, reply: DataReply::Refused(Refusal::Overloaded(why)) }));
+            return Ok(Some(Send::Reply { ticket, reply: DataReply::Refused(Refusal::overloaded(why)) }));
         }
         // A read that panics changed nothing, so the replica goes on. The request is refused for good: another store
         // would panic over it as well.
@@ -367,7 +378,7 @@ impl Store {
         let may_wait = !self.readers.is_enabled() || self.waiting.prefetches(token) >= 2;
         let patience = if may_wait { Patience::Waits } else { Patience::Fails };
         let read = contained(|| patience.run(|| read(known.as_ref().unwrap_or(rows), op, &reader)))
-            .unwrap_or_else(|why| Ok(Ok(DataReply::Refused(Refusal::Panicked(why)))));
+            .unwrap_or_else(|why| Ok(Ok(DataReply::Refused(Refusal::new(RefusalCause::Panicked, why)))));
         let read = match read {
             Err(EngineError::DamagedValue(key)) => {
                 probe!(Routing, "a read meets a damaged value");
@@ -410,7 +421,7 @@ impl Store {
         self.answered_bytes += read.as_ref().map_or(0, bytes_of);
         let reply = read.unwrap_or_else(|_not_owned| {
             let named = self.replicas.descriptor(shard);
-            DataReply::Refused(Refusal::StaleEpoch(self.routes_between(named, op.key())))
+            DataReply::Refused(RefusalCause::StaleEpoch(self.routes_between(named, op.key())).into())
         });
         Ok(Some(Send::Reply { ticket, reply }))
     }

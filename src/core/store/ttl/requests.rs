@@ -16,7 +16,7 @@ use crate::{
         requests::{read::Times, waiting::Waiting},
     },
     types::{Instant, ShardId},
-    wire::{Frozen, Op, TxnOp, Write, decode},
+    wire::{Frozen, Op, TxnOp, Write},
 };
 
 impl Ttls {
@@ -57,7 +57,7 @@ impl Ttls {
 
     /// The time for an `Absorb` of `right`. The times in its rows need one.
     pub fn absorb_time(&mut self, shard: ShardId, right: &Frozen, cx: &Context) -> Result<u64, Refused> {
-        if decode::<KvMachine>(&right.machine).is_ok_and(|right| right.time() == 0) {
+        if KvMachine::decode(&right.machine).is_ok_and(|right| right.time() == 0) {
             return Ok(0);
         }
         if cx.replicas.group(shard).is_some_and(|group| group.leads() && !group.has_applied_own_term()) {

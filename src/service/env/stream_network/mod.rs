@@ -144,7 +144,8 @@ impl<E: Env> Network for StreamNetwork<E> {
         self.shared.known_outbox(channel, address).is_some_and(|outbox| outbox.withdraw(call))
     }
 
-    fn reply(&self, via: &Via, body: Body) {
+    fn reply(&self, via: &Via, mut body: Body) {
+        body.fit_causes_to(crate::types::ClusterVersion::FIRST);
         match via {
             Via::Dialled { channel, address } => self.send(*channel, address, body),
             Via::Accepted(number) => {

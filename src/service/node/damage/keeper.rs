@@ -13,7 +13,7 @@ use crate::{
     coordinator::{health::HealthChecker, verify::Verifier},
     engine::EngineError,
     env::{Disk, Env, Identity, SharedLock},
-    folder_life::{Action, Event, Exit, FolderLife, LOOK_EVERY, Local, Mark, State, Survey},
+    folder_life::{Action, Event, Exit, FileFault, FolderLife, LOOK_EVERY, Local, Mark, State, Survey},
     node::{
         NodeError, Stop,
         context::Context,
@@ -245,7 +245,7 @@ pub(in crate::node) fn failure<E: Env>(
         (NodeError::Disk(_), Some(EngineError::BadFile(fault, why))) => (fault, why),
         (error, _) => return Err(error),
     };
-    Ok(Event::Failed { fault, line: released::file_fault(fault, &why), why })
+    Ok(Event::Failed { fault, line: FileFault::parse(&released::sentences::damage_line(fault, &why)), why })
 }
 
 /// Resolves with the event of `failure`, and never again after that.

@@ -107,6 +107,7 @@ mod tests {
             heartbeat_ms: 1000,
             state: StoreState::Up,
             heard_ms_ago: None,
+            ..StoreInfo::default()
         };
         let mut address_book = AddressBook::default();
         address_book.stores.insert(store.id, store);

@@ -21,11 +21,10 @@ use serde::{Deserialize, Serialize};
 use crate::{
     config::Config,
     env::{Disk, Env, File},
-    folder_life::{GiveUp, Local, Mark, Proof, Remove, SetAside, TakeBack, Unmark},
+    folder_life::{FileFault, GiveUp, Local, Mark, Proof, Remove, SetAside, TakeBack, Unmark},
     log,
     node::NodeError,
     probe::probe,
-    released::parse_file_fault,
     types::{ClusterId, StoreId},
 };
 
@@ -131,7 +130,7 @@ impl<D: Disk> DamagedFiles<D> {
     pub fn mark(&self) -> Result<Option<Mark>, NodeError> {
         let read = || self.disk.read(&self.folder.join(DAMAGED)).map_err(NodeError::disk);
         let text = self.has(|name| name == DAMAGED)?.then(read).transpose()?;
-        Ok(text.map(|text| String::from_utf8_lossy(&text).lines().map(parse_file_fault).collect()))
+        Ok(text.map(|text| String::from_utf8_lossy(&text).lines().map(FileFault::parse).collect()))
     }
 
     async fn change(&self, work: impl FnOnce(&Self) -> io::Result<()> + Send + 'static) -> Result<(), NodeError> {

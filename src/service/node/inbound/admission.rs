@@ -39,7 +39,7 @@ pub(in crate::node) struct Gate<E: Env> {
 
 impl<E: Env> Gate<E> {
     pub fn new(context: Arc<Context<E>>, issuers: Issuers) -> Gate<E> {
-        for (node, version) in &context.address_book().versions {
+        for (node, version) in &context.address_book().versions.folders {
             issuers.hear(Issuer::of(*node, version.incarnation));
         }
         Gate { context, issuers, held: HeldMessages::default() }

@@ -239,7 +239,7 @@ impl<E: Env> Dispatcher<E> {
     fn refuse(&self, via: &Via, body: Body, why: &str) {
         let Body::Request { call, request } = body else { return };
         let response = match request {
-            Request::Data(_) => Response::Data(DataReply::Refused(Refusal::Unavailable(why.into()))),
+            Request::Data(_) => Response::Data(DataReply::Refused(Refusal::unavailable(why.into()))),
             Request::Routes => Response::Routes { routes: Vec::new(), stores: Vec::new() },
             Request::Prophet(_) | Request::ProphetFor { .. } => Response::Prophet(ProphetReply::Later(why.into())),
             Request::Forward(_) | Request::Etcd(_) => Response::NotForwarded,
@@ -410,7 +410,7 @@ impl<E: Env> Dispatcher<E> {
             let refusal = if self.store.was_opened() {
                 Refusal::inbox_full()
             } else {
-                Refusal::Unavailable("the store is not registered with Prophet yet".into())
+                Refusal::unavailable("the store is not registered with Prophet yet".into())
             };
             self.store.answer(ticket.0, Response::Data(DataReply::Refused(refusal)));
         }

@@ -45,6 +45,8 @@ enum Attempt {
     Refused {
         address: String,
         why: String,
+        /// Whether the member of this data folder has left for good.
+        is_removed: bool,
     },
 }
 
@@ -76,7 +78,7 @@ impl<E: Env> ProphetTask<E> {
                 Verdict::Join => match self.try_to_join(engine, &mut members).await? {
                     Attempt::Joined => return Ok(()),
                     Attempt::Later(why) => why,
-                    Attempt::Refused { address, why } => return Err(refused(&address, &why)),
+                    Attempt::Refused { address, why, .. } => return Err(refused(&address, &why)),
                 },
             };
             self.report_wait(why, &mut logged);
@@ -188,7 +190,7 @@ impl<E: Env> ProphetTask<E> {
             members.dedup();
             match self.try_to_join(engine, &mut members).await? {
                 Attempt::Joined => return Ok(true),
-                Attempt::Refused { why, .. } if why == JoinReply::WAS_REMOVED => return Ok(false),
+                Attempt::Refused { is_removed: true, .. } => return Ok(false),
                 Attempt::Later(why) | Attempt::Refused { why, .. } => self.report_wait(why, &mut logged),
             }
             self.listen_for_members(inbox, &mut members).await?;
@@ -209,7 +211,8 @@ impl<E: Env> ProphetTask<E> {
                     log::info!(%cluster, %id, "joined Prophet");
                     return self.become_member(cluster, id).await.map(|()| Attempt::Joined);
                 }
-                Some(JoinReply::Refused(why)) => return Ok(Attempt::Refused { address, why }),
+                Some(JoinReply::Refused(why)) => return Ok(Attempt::Refused { address, why, is_removed: false }),
+                Some(JoinReply::Removed(why)) => return Ok(Attempt::Refused { address, why, is_removed: true }),
                 Some(JoinReply::NotLeader(Some(leader))) if !members.contains(&leader) => members.push(leader),
                 Some(JoinReply::Later(why)) => _ = later.get_or_insert(format!("{address} lets it wait: {why}")),
                 Some(JoinReply::NotLeader(_)) | None => {}

@@ -45,7 +45,7 @@ impl Peers {
     /// Whether the connection to `address` leads to another node than the address book names.
     pub fn is_wrong(&self, address_book: &AddressBook, channel: Channel, address: &str) -> bool {
         let peer = self.lock().get(&(channel, address.to_owned())).copied();
-        peer.is_some_and(|peer| matches!(judge(address_book, channel, address, peer.node), PeerVerdict::Wrong(_)))
+        peer.is_some_and(|peer| matches!(judge(address_book, channel, address, peer.node), PeerVerdict::Wrong { .. }))
     }
 
     /// Gives the network a verdict on each connection, again and again.
@@ -59,12 +59,12 @@ impl Peers {
                 let grace = match verdict {
                     PeerVerdict::Expected => Duration::ZERO,
                     PeerVerdict::Unknown => UNKNOWN_FOR,
-                    PeerVerdict::Wrong(_) => JUDGE_EVERY,
+                    PeerVerdict::Wrong { .. } => JUDGE_EVERY,
                 };
                 if env.now().since(since) >= grace {
                     probe!(
                         Admission,
-                        matches!(verdict, PeerVerdict::Wrong(_)),
+                        matches!(verdict, PeerVerdict::Wrong { .. }),
                         "a connection to the wrong node is closed"
                     );
                     network.judge_peer(channel, &address, node, verdict);
@@ -87,6 +87,6 @@ fn judge(address_book: &AddressBook, channel: Channel, address: &str, node: Node
         return PeerVerdict::Expected;
     }
     let store = address_book.stores.values().find(|store| store.node == node);
-    let name = store.map_or_else(|| crate::health::NEW_FOLDER.to_owned(), |store| store.full_name());
-    PeerVerdict::Wrong(format!("another node answers there: {name}"))
+    let name = store.map_or_else(|| crate::released::sentences::NEW_FOLDER.to_owned(), |store| store.full_name());
+    PeerVerdict::Wrong { why: format!("another node answers there: {name}"), has_new_folder: store.is_none() }
 }

@@ -62,7 +62,7 @@ pub(in crate::node) fn begin<E: Env>(
         store,
         replicas: stored_replicas(&engine.view())?.into_iter().map(|replica| replica.shard).collect(),
         knowledge: Knowledge { stores, version: book.version, policy: folder.policy.clone(), ..Knowledge::default() },
-        last_id: book.restored(),
+        last_id: book.restored().unwrap_or(0),
         ..RestoreReport::default()
     };
     if let (Membership::Member(_), Some(engine)) = (folder.record.membership, &folder.prophet) {

@@ -6,7 +6,7 @@ use tokio::sync::watch;
 
 use crate::{
     coordinator::health::HealthChecker,
-    env::{Env, Network},
+    env::{Env, LinkFailure, Network},
     node::{
         context::Context,
         data::refusal,
@@ -39,9 +39,9 @@ impl<E: Env> Checkups<E> {
 
     /// Adds the node's own part to that of its store.
     pub fn answer(&self, ticket: u64, store: Option<StoreCheckup>) {
-        let failures = self.context.network.failures().into_iter().map(|link| (link.address, link.why));
+        let failures = self.context.network.failures();
         let notes = [
-            self.context.env.is_protected().then(Checkup::protected_mode),
+            self.context.env.is_protected().then(|| Note::ProtectedMode.entry("")),
             self.context.config.volatile_data.map(|why| Note::VolatileData.entry(why)),
             self.context.status().why_no_writes().map(|why| Note::NoWritesYet.entry(&why)),
             self.context.status().is_stopping().then(|| Note::ShuttingDown.entry("")),
@@ -59,7 +59,9 @@ impl<E: Env> Checkups<E> {
             node: self.context.identity.get().node,
             runs_prophet: self.prophet.is_open(),
             store,
-            unreachable: failures.chain(notes.into_iter().flatten()).collect(),
+            new_folders: LinkFailure::new_folders(&failures),
+            unreachable: failures.into_iter().map(|link| (link.address, link.why)).collect(),
+            notes: notes.into_iter().flatten().collect(),
             certificate_left: self
                 .context
                 .env

@@ -25,9 +25,7 @@ use crate::{
     router::AddressBook,
     store::{self, StoreStats},
     types::{ClusterId, ClusterVersion, Fact, Part, ShardId, StoreId},
-    wire::{
-        Activity, MembershipAsk, ProphetReply, ProphetRequest, ShardHeartbeat, StoreHeartbeat, StoreInfo, StoreState,
-    },
+    wire::{Activity, MembershipAsk, ProphetReply, ProphetRequest, ShardHeartbeat, StoreHeartbeat, StoreInfo},
 };
 
 /// The pause before another try to register.
@@ -88,7 +86,8 @@ impl<E: Env> HeartbeatClient<E> {
                         return Ok((cluster, store));
                     }
                 }
-                Ok(ProphetReply::Refused(why)) => return Err(NodeError::refused(&why)),
+                Ok(ProphetReply::Refused(why)) => return Err(NodeError::refused(None, &why)),
+                Ok(ProphetReply::RefusedFor(cause, why)) => return Err(NodeError::refused(Some(cause), &why)),
                 Ok(other) => log::warn!(?other, "Prophet sent a reply of an unexpected type"),
                 Err(why) if self.context.env.now() >= warn_at => {
                     let role = peer_list::why_no_member(&self.context.config).unwrap_or_default();
@@ -140,8 +139,7 @@ impl<E: Env> HeartbeatClient<E> {
             shard_count: stats.shard_count,
             leader_count: stats.leader_count,
             heartbeat_ms: stats.heartbeat.as_millis() as u64,
-            state: StoreState::default(),
-            heard_ms_ago: None,
+            ..StoreInfo::default()
         };
         self.context.status().set_disk_full(info.capacity > 0 && info.available == 0);
         // A new folder has no version to hold, and Prophet would refuse the first one.
@@ -149,12 +147,9 @@ impl<E: Env> HeartbeatClient<E> {
             let version = self.context.address_book().version;
             self.context.status().upgrade.mark(&mut info, version);
             if version >= ClusterVersion::ETCD_MEMBERS {
-                info.labels.extend(etcd::labels(&self.context.config));
+                etcd::announce(&self.context.config, &mut info);
             }
-            let restored = self.context.address_book().restored();
-            if restored > 0 {
-                info.labels.push((StoreInfo::RESTORED.into(), restored.to_string()));
-            }
+            info.restored = self.context.address_book().restored();
         }
         info
     }
@@ -200,7 +195,8 @@ impl<E: Env> HeartbeatClient<E> {
                     self.raise_folder(orders.folder).await?;
                     self.store.send(store::Input::StoreOrders(orders));
                 }
-                Ok(ProphetReply::Refused(why)) => return Err(NodeError::refused(&why)),
+                Ok(ProphetReply::Refused(why)) => return Err(NodeError::refused(None, &why)),
+                Ok(ProphetReply::RefusedFor(cause, why)) => return Err(NodeError::refused(Some(cause), &why)),
                 Ok(_) | Err(_) => {}
             }
         }
@@ -351,7 +347,7 @@ impl<E: Env> HeartbeatClient<E> {
         if E::OBSERVES {
             self.context.env.observe(&Fact::FoldersSaved {
                 own: self.context.identity.get().incarnation,
-                admitted: written.versions.values().map(|version| version.incarnation).collect(),
+                admitted: written.versions.folders.values().map(|version| version.incarnation).collect(),
                 gone: written.stores.values().filter(|store| store.state.is_gone()).map(|store| store.id).collect(),
             });
         }

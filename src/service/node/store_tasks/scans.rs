@@ -58,7 +58,7 @@ impl<E: Env> Scans<E> {
     /// Answers `scan`, or returns it to the store.
     pub fn begin(&self, scan: Box<DetachedScan>) {
         let Ok(place) = self.places.clone().try_acquire_owned() else {
-            return self.refuse(scan.ticket, Refusal::Overloaded("too many scans wait in this store".into()));
+            return self.refuse(scan.ticket, Refusal::overloaded("too many scans wait in this store".into()));
         };
         let (scans, until) = (self.clone(), self.context.env.now() + scan.request.timeout);
         self.context.env.spawn("scan", async move {

@@ -11,12 +11,14 @@ const CHALLENGE_BIT: u64 = 1 << 63;
 const PROOF: CallId = CallId(u64::MAX);
 const CHALLENGE_ME: CallId = CallId(u64::MAX - 1);
 
+/// A message of admission.
 #[derive(Clone, Copy)]
-pub(super) enum Greeting {
+pub enum Greeting {
     /// The sender wants to be challenged, in a response to this call.
     ChallengeMe(CallId),
     /// The last version of the receiver's folder that the sender remembers.
     Challenge {
+        /// `None` if it remembers none.
         version: Option<FolderVersion>,
         /// Whether a call of the receiver waits for it.
         is_awaited: bool,
@@ -51,15 +53,17 @@ impl Greeting {
 
 /// The call of a challenge names the folder that is meant. A reply over a dialled connection goes to whoever has that
 /// address by now, which may be a new folder of the same node.
-pub(super) fn challenge_of(node: NodeToken) -> CallId {
+pub fn challenge_of(node: NodeToken) -> CallId {
     // Without its two highest bits a token never gives one of the other two calls.
     CallId(CHALLENGE_BIT | (node.0 & (u64::MAX >> 2)))
 }
 
-pub(super) fn challenge_me() -> Body {
+/// Asks the receiver for a challenge.
+pub fn challenge_me() -> Body {
     Body::Response { call: CHALLENGE_ME, response: Response::LastVersion(None) }
 }
 
-pub(super) fn proof(version: FolderVersion) -> Body {
+/// Tells the receiver that the sender's folder holds `version`.
+pub fn proof(version: FolderVersion) -> Body {
     Body::Response { call: PROOF, response: Response::LastVersion(Some(version)) }
 }

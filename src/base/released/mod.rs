@@ -1,0 +1,95 @@
+//! The bytes and sentences of released builds, and their conversions to and from the types in memory.
+//!
+//! Those builds could not add a field to a row or a message, so they hid new facts in values that cannot occur, such as
+//! a grant of an impossible prefix, or in a sentence. These forms are on disks and older nodes expect them, so they are
+//! still written. No other code knows them (`tests/tidy/released.rs`).
+//!
+//! **This folder is frozen.** A new fact is a [tagged field](crate::tagged) or a new variant, and needs no change here.
+//! `tests/core/released` compares the conversions with those of release 0.1.6.
+
+#![allow(clippy::needless_update, reason = "`..blank()` fills the fields that a type gains later")]
+
+mod causes;
+mod checkup;
+pub mod garbage;
+pub mod greeting;
+mod operator;
+mod refusal;
+pub mod saved_versions;
+pub mod sentences;
+mod settings;
+pub mod shard_row;
+mod store_info;
+mod user;
+mod write_id;
+
+use std::{fmt, marker::PhantomData};
+
+use serde::{
+    Deserialize, Deserializer, Serialize, Serializer,
+    de::{DeserializeOwned, Error, SeqAccess, Visitor},
+};
+
+use crate::{
+    config::ClusterSettings,
+    tagged::Tagged,
+    types::User,
+    wire::{Checkup, OperatorInfo, Refusal, StoreInfo, WriteId},
+};
+
+/// As the last entry in a list of names, this says that tagged fields follow. No configuration can have such a name.
+const FIELDS_FOLLOW: &str = "\0fields";
+
+/// A type with a released form. That form has one more hiding place, which says that tagged fields follow it.
+trait Released: Tagged {
+    type Form: Serialize + DeserializeOwned;
+
+    fn to_form(&self, fields_follow: bool) -> Self::Form;
+
+    /// The value without its tagged fields, and whether any follow; `None` if no build writes this form.
+    fn from_form(form: Self::Form) -> Option<(Self, bool)>;
+}
+
+/// Encodes each of these types as its released form, and then its tagged fields if it has any in use.
+macro_rules! encode_as_released {
+    ($($type:ty),*) => {$(
+        impl Serialize for $type {
+            fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                let fields = self.tagged_fields();
+                if fields.is_empty() {
+                    return self.to_form(false).serialize(serializer);
+                }
+                (self.to_form(true), fields).serialize(serializer)
+            }
+        }
+
+        impl<'de> Deserialize<'de> for $type {
+            fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+                // postcard writes no length for a tuple, so the second element may be absent.
+                deserializer.deserialize_tuple(2, FormAndFields(PhantomData))
+            }
+        }
+    )*};
+}
+encode_as_released!(Checkup, ClusterSettings, OperatorInfo, Refusal, StoreInfo, User, WriteId);
+
+struct FormAndFields<T>(PhantomData<T>);
+
+impl<'de, T: Released> Visitor<'de> for FormAndFields<T> {
+    type Value = T;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a released form")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut parts: A) -> Result<T, A::Error> {
+        match T::from_form(next(&mut parts)?).ok_or_else(|| Error::custom("no build writes this form"))? {
+            (value, false) => Ok(value),
+            (value, true) => value.with_fields(next(&mut parts)?).map_err(Error::custom),
+        }
+    }
+}
+
+fn next<'de, T: Deserialize<'de>, A: SeqAccess<'de>>(parts: &mut A) -> Result<T, A::Error> {
+    parts.next_element()?.ok_or_else(|| Error::custom("a form is cut short"))
+}

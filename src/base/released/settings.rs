@@ -1,0 +1,112 @@
+//! The first builds know only the first settings of a cluster, which begin with `max_replicas`. Each later group of
+//! settings is left out while it has its defaults. Otherwise it comes first, behind a zero in the place of
+//! `max_replicas`, which is never valid. A third zero says that tagged fields follow.
+
+use std::{fmt, time::Duration};
+
+use serde::{
+    Deserialize, Deserializer, Serialize, Serializer,
+    de::{SeqAccess, Visitor},
+};
+
+use super::{Released, next};
+use crate::{
+    config::{ClusterSettings, MERGE_AFTER_IF_MISSING, SPLIT_LOAD_IF_MISSING},
+    tagged::Tagged,
+};
+
+/// `merge_after` and `split_load` of an encoding without them.
+const MISSING: (Duration, u64) = (MERGE_AFTER_IF_MISSING, SPLIT_LOAD_IF_MISSING);
+
+/// Settings, and whether tagged fields follow them.
+pub(super) struct Form(ClusterSettings, bool);
+
+impl Released for ClusterSettings {
+    type Form = Form;
+
+    fn to_form(&self, fields_follow: bool) -> Form {
+        Form(self.clone(), fields_follow)
+    }
+
+    fn from_form(Form(settings, fields_follow): Form) -> Option<(ClusterSettings, bool)> {
+        Some((settings, fields_follow))
+    }
+}
+
+impl Serialize for Form {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Form(all, fields_follow) = self;
+        let first = (
+            all.max_replicas,
+            &all.location_labels,
+            (all.max_peer_down_time, all.max_store_down_time),
+            [all.leader_limit, all.shard_limit, all.repair_limit, all.max_snapshots, all.max_pending_peers],
+            (all.low_space_ratio, all.high_space_ratio, all.shard_capacity),
+        );
+        let for_ranges = (0_usize, all.merge_after, all.split_load);
+        let for_leaders = (0_usize, &all.avoid_leaders, &all.prefer_leaders);
+        if *fields_follow {
+            (for_ranges, for_leaders, 0_usize, first).serialize(serializer)
+        } else if !all.avoid_leaders.is_empty() || !all.prefer_leaders.is_empty() {
+            (for_ranges, for_leaders, first).serialize(serializer)
+        } else if (all.merge_after, all.split_load) != MISSING {
+            (for_ranges, first).serialize(serializer)
+        } else {
+            first.serialize(serializer)
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for Form {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Form, D::Error> {
+        deserializer.deserialize_tuple(5, Groups)
+    }
+}
+
+struct Groups;
+
+impl<'de> Visitor<'de> for Groups {
+    type Value = Form;
+
+    fn expecting(&self, f: &mut fmt::Formatter) -> fmt::Result {
+        f.write_str("the settings of a cluster")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut parts: A) -> Result<Form, A::Error> {
+        let ((merge_after, split_load), max_replicas) = match next(&mut parts)? {
+            0 => next(&mut parts)?,
+            max_replicas => (MISSING, max_replicas),
+        };
+        let ((avoid_leaders, prefer_leaders), max_replicas) = match max_replicas {
+            0 => next(&mut parts)?,
+            max_replicas => (Default::default(), max_replicas),
+        };
+        let (fields_follow, max_replicas) = match max_replicas {
+            0 => (true, next(&mut parts)?),
+            max_replicas => (false, max_replicas),
+        };
+        let (location_labels, (max_peer_down_time, max_store_down_time), limits, space) = next(&mut parts)?;
+        let [leader_limit, shard_limit, repair_limit, max_snapshots, max_pending_peers]: [u64; 5] = limits;
+        let (low_space_ratio, high_space_ratio, shard_capacity) = space;
+        let settings = ClusterSettings {
+            max_replicas,
+            location_labels,
+            max_peer_down_time,
+            max_store_down_time,
+            leader_limit,
+            shard_limit,
+            repair_limit,
+            max_snapshots,
+            max_pending_peers,
+            low_space_ratio,
+            high_space_ratio,
+            shard_capacity,
+            merge_after,
+            split_load,
+            avoid_leaders,
+            prefer_leaders,
+            ..ClusterSettings::blank()
+        };
+        Ok(Form(settings, fields_follow))
+    }
+}

@@ -1,0 +1,112 @@
+//! The row of a shard's state machine. Releases have added fields at its end, and it ends after the last one in use.
+//! Tagged fields follow all of those.
+
+use serde::{Serialize, Serializer, de::DeserializeOwned, ser::SerializeTuple};
+
+use crate::{
+    tagged::Fields,
+    wire::{CodecError, without_version},
+};
+
+/// A field after which the row goes on.
+pub trait InUse {
+    /// Whether the row must have this field. Otherwise its default stands for it.
+    fn is_in_use(&self) -> bool;
+}
+
+impl<T> InUse for Option<T> {
+    fn is_in_use(&self) -> bool {
+        self.is_some()
+    }
+}
+
+/// The fields of the row, in their order. Their types belong to the crate of the state machines.
+#[allow(missing_docs, reason = "the state machine describes its fields")]
+pub struct ShardRow<First, Tail, Sessions, SessionTable, Replays, ReplayTable> {
+    /// The fields of the first release.
+    pub first: First,
+    pub time: u64,
+    pub fence: u64,
+    pub tail: Tail,
+    pub sessions: Sessions,
+    pub packed_sessions: SessionTable,
+    pub replays: Replays,
+    pub packed_replays: ReplayTable,
+    pub tagged: Fields,
+}
+
+impl<F, T, S, ST, R, RT> Serialize for ShardRow<F, &T, &S, &ST, &R, &RT>
+where
+    F: Serialize,
+    T: Serialize + InUse,
+    S: Serialize + InUse,
+    ST: Serialize + InUse,
+    R: Serialize + InUse,
+    RT: Serialize + InUse,
+{
+    fn serialize<Out: Serializer>(&self, serializer: Out) -> Result<Out::Ok, Out::Error> {
+        let in_use = [
+            self.time > 0,
+            self.fence > 0,
+            self.tail.is_in_use(),
+            self.sessions.is_in_use(),
+            self.packed_sessions.is_in_use(),
+            self.replays.is_in_use(),
+            self.packed_replays.is_in_use(),
+            !self.tagged.is_empty(),
+        ];
+        let count = in_use.iter().rposition(|is_in_use| *is_in_use).map_or(0, |last| last + 1);
+        let mut row = serializer.serialize_tuple(1 + count)?;
+        row.serialize_element(&self.first)?;
+        for place in 0..count {
+            match place {
+                0 => row.serialize_element(&self.time),
+                1 => row.serialize_element(&self.fence),
+                2 => row.serialize_element(self.tail),
+                3 => row.serialize_element(self.sessions),
+                4 => row.serialize_element(self.packed_sessions),
+                5 => row.serialize_element(self.replays),
+                6 => row.serialize_element(self.packed_replays),
+                _ => row.serialize_element(&self.tagged),
+            }?;
+        }
+        row.end()
+    }
+}
+
+impl<F, T, S, ST, R, RT> ShardRow<F, T, S, ST, R, RT>
+where
+    F: DeserializeOwned,
+    T: DeserializeOwned + Default,
+    S: DeserializeOwned + Default,
+    ST: DeserializeOwned + Default,
+    R: DeserializeOwned + Default,
+    RT: DeserializeOwned + Default,
+{
+    /// The row with these bytes. It may end between two fields, but not inside one.
+    pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
+        let rest = &mut without_version(bytes)?;
+        let row = ShardRow {
+            first: take(rest)?,
+            time: take_optional(rest)?,
+            fence: take_optional(rest)?,
+            tail: take_optional(rest)?,
+            sessions: take_optional(rest)?,
+            packed_sessions: take_optional(rest)?,
+            replays: take_optional(rest)?,
+            packed_replays: take_optional(rest)?,
+            tagged: take_optional(rest)?,
+        };
+        if rest.is_empty() { Ok(row) } else { Err(CodecError::too_long(rest)) }
+    }
+}
+
+fn take<T: DeserializeOwned>(rest: &mut &[u8]) -> Result<T, CodecError> {
+    let (field, after) = postcard::take_from_bytes(rest)?;
+    *rest = after;
+    Ok(field)
+}
+
+fn take_optional<T: DeserializeOwned + Default>(rest: &mut &[u8]) -> Result<T, CodecError> {
+    if rest.is_empty() { Ok(T::default()) } else { take(rest) }
+}

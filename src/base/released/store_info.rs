@@ -1,0 +1,129 @@
+//! A released store has its later facts in labels with reserved names, which follow those of its configuration. Labels
+//! pass through a Prophet of any build.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::{FIELDS_FOLLOW, Released};
+use crate::{
+    tagged::Tagged,
+    types::{ClusterVersion, Incarnation, NodeToken, StoreId},
+    wire::{EtcdPort, StoreInfo, StoreState},
+};
+
+const HOLDS: &str = "matrixkv-holds-upgrade";
+const FINISHES: &str = "matrixkv-finishes-upgrade";
+/// Its value is empty on a node without a port for etcd's clients.
+const ETCD_URL: &str = "matrixkv-etcd-url";
+/// Its value is in milliseconds.
+const ETCD_RETENTION: &str = "matrixkv-etcd-retention";
+const RESTORED: &str = "matrixkv-restored";
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Form {
+    id: StoreId,
+    node: NodeToken,
+    incarnation: Incarnation,
+    name: String,
+    raft_address: String,
+    client_address: String,
+    build: ClusterVersion,
+    folder: ClusterVersion,
+    labels: Vec<(String, String)>,
+    capacity: u64,
+    available: u64,
+    shard_count: u64,
+    leader_count: u64,
+    heartbeat_ms: u64,
+    state: StoreState,
+    heard_ms_ago: Option<u64>,
+}
+
+/// Takes the last label away if it has this name, and gives its value. One whose value would not be written back as it
+/// is stays among the configured labels, so that each member of Prophet writes the row that it was sent.
+fn take_last<T: std::str::FromStr + ToString>(labels: &mut Vec<(String, String)>, name: &str) -> Option<T> {
+    let (_, text) = labels.last().filter(|(last, _)| last == name)?;
+    let value = text.parse().ok().filter(|value: &T| value.to_string() == *text)?;
+    labels.pop();
+    Some(value)
+}
+
+impl Released for StoreInfo {
+    type Form = Form;
+
+    fn to_form(&self, fields_follow: bool) -> Form {
+        let etcd_url = match &self.etcd_port {
+            EtcdPort::Unknown => None,
+            EtcdPort::Closed => Some(String::new()),
+            EtcdPort::At(url) => Some(url.clone()),
+        };
+        let reserved = [
+            (HOLDS, self.held_build.map(|version| version.0.to_string())),
+            (FINISHES, self.finishes_upgrade.map(|version| version.0.to_string())),
+            (ETCD_URL, etcd_url),
+            (ETCD_RETENTION, self.etcd_retention.map(|retention| retention.as_millis().to_string())),
+            (RESTORED, self.restored.map(|id| id.to_string())),
+            (FIELDS_FOLLOW, fields_follow.then(String::new)),
+        ];
+        let mut labels = self.labels.clone();
+        labels.extend(reserved.into_iter().filter_map(|(name, value)| Some((name.into(), value?))));
+        Form {
+            id: self.id,
+            node: self.node,
+            incarnation: self.incarnation,
+            name: self.name.clone(),
+            raft_address: self.raft_address.clone(),
+            client_address: self.client_address.clone(),
+            build: self.build,
+            folder: self.folder,
+            labels,
+            capacity: self.capacity,
+            available: self.available,
+            shard_count: self.shard_count,
+            leader_count: self.leader_count,
+            heartbeat_ms: self.heartbeat_ms,
+            state: self.state,
+            heard_ms_ago: self.heard_ms_ago,
+        }
+    }
+
+    fn from_form(form: Form) -> Option<(StoreInfo, bool)> {
+        let mut labels = form.labels;
+        let fields_follow = take_last::<String>(&mut labels, FIELDS_FOLLOW).is_some();
+        let restored = take_last(&mut labels, RESTORED);
+        let etcd_retention = take_last(&mut labels, ETCD_RETENTION).map(Duration::from_millis);
+        let etcd_port = match take_last::<String>(&mut labels, ETCD_URL) {
+            None => EtcdPort::Unknown,
+            Some(url) if url.is_empty() => EtcdPort::Closed,
+            Some(url) => EtcdPort::At(url),
+        };
+        let finishes_upgrade = take_last(&mut labels, FINISHES).map(ClusterVersion);
+        let held_build = take_last(&mut labels, HOLDS).map(ClusterVersion);
+        let info = StoreInfo {
+            id: form.id,
+            node: form.node,
+            incarnation: form.incarnation,
+            name: form.name,
+            raft_address: form.raft_address,
+            client_address: form.client_address,
+            build: form.build,
+            folder: form.folder,
+            labels,
+            capacity: form.capacity,
+            available: form.available,
+            shard_count: form.shard_count,
+            leader_count: form.leader_count,
+            heartbeat_ms: form.heartbeat_ms,
+            state: form.state,
+            heard_ms_ago: form.heard_ms_ago,
+            held_build,
+            finishes_upgrade,
+            etcd_port,
+            etcd_retention,
+            restored,
+            ..StoreInfo::blank()
+        };
+        Some((info, fields_follow))
+    }
+}

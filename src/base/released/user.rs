@@ -1,0 +1,131 @@
+//! A released user has only grants. Its keyspace, its right to back up and its old tokens are *marks*: grants whose
+//! prefix begins with the byte 0xff. No command can give such a prefix of keys, since it is no UTF-8.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
+
+use super::Released;
+use crate::{
+    tagged::Tagged,
+    types::{Grant, OldToken, Rights, Role, User, UserEdit},
+};
+
+const MARK: &[u8] = b"\xff";
+/// The name of the keyspace follows.
+const KEYSPACE: &[u8] = b"\xffkeyspace:";
+const BACKUP: &[u8] = b"\xffbackup";
+/// The hash of the token follows, and then its end in milliseconds.
+const OLD_TOKEN: &[u8] = b"\xffold-token:";
+/// The last grant of a user with tagged fields.
+const FIELDS_FOLLOW: &[u8] = b"\xfffields";
+
+fn mark(parts: &[&[u8]]) -> Grant {
+    Grant { prefix: Bytes::from(parts.concat()), may_write: false }
+}
+
+fn old_token(rest: &[u8]) -> Option<OldToken> {
+    let (hash, millis) = rest.split_first_chunk()?;
+    Some(OldToken { hash: *hash, end: Duration::from_millis(u64::from_be_bytes(millis.try_into().ok()?)) })
+}
+
+impl User {
+    /// This user after `edit`, or the reason against that.
+    #[doc(hidden)]
+    pub fn edited(self, edit: UserEdit) -> Result<User, String> {
+        // A member of Prophet with an older build appends each new grant, and a rotation appends all old tokens anew.
+        // All members must write the same row.
+        let mut grants = self.released_grants();
+        if matches!(edit, UserEdit::Rotate { .. }) {
+            grants.retain(|grant| !grant.prefix.starts_with(OLD_TOKEN));
+        }
+        let mut edited = User { released_order: Vec::new(), ..self }.with_edit(edit)?;
+        let present = edited.released_grants();
+        grants.retain(|grant| present.contains(grant));
+        let added: Vec<_> = present.into_iter().filter(|grant| !grants.contains(grant)).collect();
+        grants.extend(added);
+        edited.released_order = edited.places_of_marks(&grants);
+        Ok(edited)
+    }
+
+    fn marks(&self) -> impl Iterator<Item = Grant> {
+        let backup = self.may_back_up.then(|| mark(&[BACKUP]));
+        let keyspace = self.keyspace.as_ref().map(|name| mark(&[KEYSPACE, name.as_bytes()]));
+        let old_tokens = self.old_tokens.iter().map(|OldToken { hash, end }| {
+            mark(&[OLD_TOKEN, hash, &u64::try_from(end.as_millis()).unwrap_or(u64::MAX).to_be_bytes()])
+        });
+        backup.into_iter().chain(keyspace).chain(old_tokens)
+    }
+
+    /// The place of each of [`Self::marks`] among the released `grants`; empty if they stand at the end, in that order.
+    fn places_of_marks(&self, grants: &[Grant]) -> Vec<usize> {
+        let places: Vec<_> = self.marks().filter_map(|mark| grants.iter().position(|grant| *grant == mark)).collect();
+        if places.iter().copied().eq(self.grants.len()..grants.len()) { Vec::new() } else { places }
+    }
+
+    fn released_grants(&self) -> Vec<Grant> {
+        let place = |nth: usize| self.released_order.get(nth).copied().unwrap_or(usize::MAX);
+        let mut marks: Vec<_> = self.marks().enumerate().map(|(nth, mark)| (place(nth), mark)).collect();
+        marks.sort_by_key(|(place, _)| *place);
+        let mut grants = self.grants.clone();
+        for (place, mark) in marks {
+            grants.insert(place.min(grants.len()), mark);
+        }
+        grants
+    }
+}
+
+impl Released for User {
+    /// Name, hash of the token, role and grants.
+    type Form = (String, [u8; 32], Role, Vec<Grant>);
+
+    fn to_form(&self, fields_follow: bool) -> Self::Form {
+        let mut grants = self.released_grants();
+        if fields_follow {
+            grants.push(mark(&[FIELDS_FOLLOW]));
+        }
+        (self.name.clone(), self.token_hash, self.role, grants)
+    }
+
+    fn from_form((name, token_hash, role, mut grants): Self::Form) -> Option<(User, bool)> {
+        let fields_follow = grants.pop_if(|last| last.prefix == FIELDS_FOLLOW).is_some();
+        let mut user = User { name, token_hash, role, ..User::blank() };
+        for grant in &grants {
+            if grant.prefix == BACKUP {
+                user.may_back_up = true;
+            } else if let Some(name) = grant.prefix.strip_prefix(KEYSPACE) {
+                user.keyspace = Some(str::from_utf8(name).ok()?.into());
+            } else if let Some(rest) = grant.prefix.strip_prefix(OLD_TOKEN) {
+                user.old_tokens.push(old_token(rest)?);
+            } else if grant.prefix.starts_with(MARK) {
+                return None;
+            } else {
+                user.grants.push(grant.clone());
+            }
+        }
+        user.released_order = user.places_of_marks(&grants);
+        Some((user, fields_follow))
+    }
+}
+
+impl Serialize for Rights {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut grants = self.grants.clone();
+        if self.may_back_up {
+            grants.push(mark(&[BACKUP]));
+        }
+        (self.role, grants).serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for Rights {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Rights, D::Error> {
+        let (role, mut grants): (_, Vec<Grant>) = Deserialize::deserialize(deserializer)?;
+        let may_back_up = grants.pop_if(|last| last.prefix == BACKUP).is_some();
+        if grants.iter().any(|grant| grant.prefix.starts_with(MARK)) {
+            return Err(Error::custom("no build gives or takes this right"));
+        }
+        Ok(Rights { role, grants, may_back_up })
+    }
+}

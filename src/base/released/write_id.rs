@@ -1,0 +1,140 @@
+//! The first builds wrote the id of a write as 16 bytes of a hash. Each later form begins with a hash that no write has.
+
+use std::fmt;
+
+use serde::{
+    Deserialize, Deserializer, Serialize, Serializer,
+    de::{SeqAccess, Visitor},
+};
+
+use super::{Released, next};
+use crate::{
+    tagged::Tagged,
+    wire::{Judged, RecentWrite, Scope, Sequence, WriteId},
+};
+
+/// The hash and the place in a session follow.
+const SESSION_FOLLOWS: [u8; 16] = [0xff; 16];
+/// Announces an id that [keeps results](WriteId::keeping_results).
+const KEEPS_RESULTS: [u8; 16] = [0xfe; 16];
+/// Announces the `Idempotency-Key` [of a user](WriteId::of_user).
+const USER_FOLLOWS: [u8; 16] = [0xfd; 16];
+/// Announces an `Idempotency-Key` that [may spill](WriteId::spilling).
+const MAY_SPILL: [u8; 16] = [0xfc; 16];
+/// The hash of the write that stands for [`RecentWrite::Spill`].
+const SPILLED: [u8; 16] = [0xfb; 16];
+/// Announces an id with tagged fields.
+const FIELDS_FOLLOW: [u8; 16] = [0xfa; 16];
+
+impl WriteId {
+    /// The id with this hash, which the written key remembers.
+    pub(crate) fn named(hash: [u8; 16]) -> WriteId {
+        let is_reserved =
+            [SESSION_FOLLOWS, KEEPS_RESULTS, USER_FOLLOWS, MAY_SPILL, SPILLED, FIELDS_FOLLOW].contains(&hash);
+        WriteId::plain(if is_reserved { [0; 16] } else { hash }, Scope::Anyone)
+    }
+}
+
+/// An id, and whether tagged fields follow it.
+pub(super) struct Form(WriteId, bool);
+
+impl Released for WriteId {
+    type Form = Form;
+
+    #[inline]
+    fn to_form(&self, fields_follow: bool) -> Form {
+        Form(*self, fields_follow)
+    }
+
+    #[inline]
+    fn from_form(Form(id, fields_follow): Form) -> Option<(WriteId, bool)> {
+        Some((id, fields_follow))
+    }
+}
+
+impl Serialize for Form {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Form(id @ WriteId { hash, scope, keeps_results, may_spill, .. }, fields_follow) = *self;
+        match scope {
+            _ if fields_follow => (FIELDS_FOLLOW, (hash, scope, keeps_results, may_spill)).serialize(serializer),
+            _ if may_spill => (MAY_SPILL, (hash, id.user_of_key(), keeps_results)).serialize(serializer),
+            Scope::User(user) => (USER_FOLLOWS, (hash, user, keeps_results)).serialize(serializer),
+            _ if keeps_results => (KEEPS_RESULTS, (hash, id.sequence())).serialize(serializer),
+            Scope::Anyone => hash.serialize(serializer),
+            Scope::Session(sequence) => (SESSION_FOLLOWS, (hash, sequence)).serialize(serializer),
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for Form {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Form, D::Error> {
+        // postcard writes no length for a tuple, so the second element may be absent.
+        deserializer.deserialize_tuple(2, AnyForm)
+    }
+}
+
+struct AnyForm;
+
+impl<'de> Visitor<'de> for AnyForm {
+    type Value = Form;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("the id of a write")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut parts: A) -> Result<Form, A::Error> {
+        let first = next(&mut parts)?;
+        let (hash, scope, keeps_results, may_spill) = match first {
+            SESSION_FOLLOWS => {
+                let (hash, sequence) = next(&mut parts)?;
+                (hash, Scope::Session(sequence), false, false)
+            }
+            KEEPS_RESULTS => {
+                let (hash, sequence): (_, Option<Sequence>) = next(&mut parts)?;
+                (hash, sequence.map_or(Scope::Anyone, Scope::Session), true, false)
+            }
+            USER_FOLLOWS => {
+                let (hash, user, keeps_results) = next(&mut parts)?;
+                (hash, Scope::User(user), keeps_results, false)
+            }
+            MAY_SPILL => {
+                let (hash, user, keeps_results): (_, Option<u64>, _) = next(&mut parts)?;
+                (hash, user.map_or(Scope::Anyone, Scope::User), keeps_results, true)
+            }
+            FIELDS_FOLLOW => next(&mut parts)?,
+            hash => (hash, Scope::Anyone, false, false),
+        };
+        Ok(Form(WriteId { hash, scope, keeps_results, may_spill, ..WriteId::blank() }, first == FIELDS_FOLLOW))
+    }
+}
+
+impl Serialize for RecentWrite {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let write = match *self {
+            RecentWrite::Id(id, judged) => (id, judged),
+            RecentWrite::Spill => (WriteId::plain(SPILLED, Scope::Anyone), Judged { is_done: false, version: None }),
+        };
+        write.serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for RecentWrite {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<RecentWrite, D::Error> {
+        let (id, judged): (WriteId, Judged) = Deserialize::deserialize(deserializer)?;
+        Ok(if id.hash == SPILLED { RecentWrite::Spill } else { RecentWrite::Id(id, judged) })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::{decode, encode};
+
+    #[test]
+    fn a_write_whose_hash_is_reserved_gets_another_one() {
+        for hash in [SESSION_FOLLOWS, KEEPS_RESULTS, USER_FOLLOWS, MAY_SPILL, SPILLED, FIELDS_FOLLOW] {
+            let write = (RecentWrite::Id(WriteId::named(hash), Judged { is_done: true, version: None }), 9_u8);
+            assert_eq!(decode(&encode(&write)), Ok(write));
+        }
+    }
+}

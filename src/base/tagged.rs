@@ -1,0 +1,166 @@
+//! Fields that rows and messages gain after their release.
+//!
+//! postcard writes fields by position, so a released type cannot simply get another one. A later field has a *tag*
+//! instead, and all tagged fields of a value follow its released bytes as a list of tags and values. A field that has
+//! its default is left out, and so is an empty list. So a value keeps its released bytes until code sets such a field,
+//! which it may do only in a cluster whose version has that field. The first such version is 17.
+//!
+//! A reader refuses an even tag that it does not know, and skips an odd one. A skipped field is lost when the value is
+//! written again, so a field that replicas store or hash needs an even tag.
+
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+
+/// Implements [`Tagged`] for a struct. It names every field, so a new one does not compile until it has its place.
+///
+/// ```text
+/// tagged_fields!(User {
+///     untagged: [name, role],
+///     2 => quota,                  // left out while it is `Default::default()`
+///     4 => weight = 100,           // left out while it is 100
+/// });
+/// ```
+///
+/// Neither a tag nor the value that stands for a missing field may ever change.
+#[macro_export]
+macro_rules! tagged_fields {
+    ($type:ident { untagged: [$($untagged:ident),* $(,)?] $(, $tag:literal => $field:ident $(= $missing:expr)?)* $(,)? }) => {
+        impl $crate::tagged::Tagged for $type {
+            fn blank() -> Self {
+                $type { $($untagged: Default::default(),)* $($field: $crate::tagged_fields!(@missing $($missing)?),)* }
+            }
+
+            #[inline]
+            fn tagged_fields(&self) -> $crate::tagged::Fields {
+                $crate::tagged::Fields::default()
+                    $(.with($tag, &self.$field, &$crate::tagged_fields!(@missing $($missing)?)))*
+            }
+
+            #[allow(unused_variables, reason = "a type may have no tagged field yet")]
+            #[deny(unreachable_patterns, reason = "two fields would have the same tag")]
+            fn set_field(&mut self, tag: u32, value: &[u8]) -> Result<(), $crate::tagged::BadField> {
+                match tag {
+                    $($tag => $crate::tagged::read(tag, value).map(|value| self.$field = value),)*
+                    unknown => $crate::tagged::skip(unknown),
+                }
+            }
+        }
+    };
+    (@missing) => { Default::default() };
+    (@missing $missing:expr) => { $missing };
+}
+
+/// A struct that can gain fields. [`tagged_fields!`](crate::tagged_fields) implements it.
+pub trait Tagged: Sized {
+    /// The value in which each tagged field is missing, and each other field has its default.
+    fn blank() -> Self;
+
+    /// The tagged fields that are in use.
+    fn tagged_fields(&self) -> Fields;
+
+    /// Sets the field with this tag.
+    fn set_field(&mut self, tag: u32, value: &[u8]) -> Result<(), BadField>;
+
+    /// This value with the `fields` that have followed its released bytes.
+    fn with_fields(mut self, Fields(fields): Fields) -> Result<Self, BadField> {
+        if !fields.is_sorted_by(|(one, _), (next, _)| one < next) {
+            return Err(BadField::Order);
+        }
+        for (tag, value) in fields {
+            self.set_field(tag, &value)?;
+        }
+        Ok(self)
+    }
+}
+
+/// Tags in ascending order, each with the postcard of its field.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Fields(Vec<(u32, Vec<u8>)>);
+
+impl Fields {
+    /// Whether no tagged field is in use.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// These fields and another one, unless its `value` is the one that stands for a `missing` field.
+    pub fn with<T: PartialEq + Serialize>(mut self, tag: u32, value: &T, missing: &T) -> Fields {
+        if value != missing {
+            let place = self.0.partition_point(|(other, _)| *other < tag);
+            self.0.insert(place, (tag, postcard::to_stdvec(value).expect("our own types encode")));
+        }
+        self
+    }
+}
+
+/// The reason why tagged fields cannot be read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum BadField {
+    /// This build does not know the tag, and may not skip it.
+    #[error("the field with the tag {0} needs a newer build")]
+    Unknown(u32),
+    /// The bytes are no value of the field's type.
+    #[error("the field with the tag {0} cannot be decoded")]
+    Malformed(u32),
+    /// A tag is repeated, or stands before a lower one.
+    #[error("the tags of the fields do not ascend")]
+    Order,
+}
+
+#[doc(hidden)]
+pub fn read<T: DeserializeOwned>(tag: u32, value: &[u8]) -> Result<T, BadField> {
+    match postcard::take_from_bytes(value) {
+        Ok((value, [])) => Ok(value),
+        _ => Err(BadField::Malformed(tag)),
+    }
+}
+
+#[doc(hidden)]
+pub fn skip(unknown: u32) -> Result<(), BadField> {
+    if unknown % 2 == 1 { Ok(()) } else { Err(BadField::Unknown(unknown)) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Debug, PartialEq)]
+    struct Older {
+        weight: u64,
+    }
+    tagged_fields!(Older { untagged: [], 4 => weight = 100 });
+
+    #[derive(Debug, PartialEq)]
+    struct Newer {
+        weight: u64,
+        hint: String,
+        limit: Option<u8>,
+    }
+    tagged_fields!(Newer { untagged: [], 4 => weight = 100, 3 => hint, 6 => limit });
+
+    fn read_as<T: Tagged>(value: &Newer) -> Result<T, BadField> {
+        T::blank().with_fields(value.tagged_fields())
+    }
+
+    #[test]
+    fn only_fields_in_use_are_written_and_they_come_back() {
+        assert!(Newer::blank().tagged_fields().is_empty());
+        let newer = Newer { weight: 0, hint: "a".into(), limit: None };
+        assert_eq!(postcard::to_stdvec(&newer.tagged_fields()).unwrap(), b"\x02\x03\x02\x01a\x04\x01\x00");
+        assert_eq!(read_as(&newer), Ok(newer));
+    }
+
+    #[test]
+    fn an_older_build_skips_an_odd_tag_and_refuses_an_even_one() {
+        let newer = Newer { weight: 7, hint: "a".into(), limit: None };
+        assert_eq!(read_as(&newer), Ok(Older { weight: 7 }));
+        assert_eq!(read_as::<Older>(&Newer { limit: Some(0), ..newer }), Err(BadField::Unknown(6)));
+    }
+
+    #[test]
+    fn a_field_that_is_cut_off_too_long_or_repeated_is_refused() {
+        let read = |fields| Older::blank().with_fields(Fields(fields));
+        assert_eq!(read(vec![(4, vec![0x80])]), Err(BadField::Malformed(4)));
+        assert_eq!(read(vec![(4, vec![1, 1])]), Err(BadField::Malformed(4)));
+        assert_eq!(read(vec![(4, vec![1]), (4, vec![2])]), Err(BadField::Order));
+    }
+}
