@@ -120,7 +120,9 @@ fn plain(escaped: &str) -> String {
 
 /// Adds the lines of a page that begins at `from`, of an export that ends at the escaped key `end`.
 fn add(rows: &mut Rows, from: &[u8], page: &Page, end: &str) -> Result<(), String> {
-    if page.end != end {
+    // The range of etcd's API may be reserved between two pages. An end inside it then becomes the end of all keys.
+    let clients_end = |end| without_reserved(KeyRange { start: Vec::new(), end: exact(end) });
+    if clients_end(&page.end) != clients_end(end) {
         return Err(format!("ends at {end:?}, and in a later page at {:?}", page.end));
     }
     // A bound need not be UTF-8, and a replacement character sorts before the characters of four bytes.

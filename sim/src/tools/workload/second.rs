@@ -192,7 +192,7 @@ pub async fn demand_whole(world: &World) -> Option<()> {
         has_running_members(world).await
     })
     .await?;
-    world.record().observer.end_skew();
+    world.record().observer.end_skew(world.now());
     Some(())
 }
 

@@ -92,19 +92,20 @@ impl Observer {
         }
         let (before, past) = (std::mem::replace(&mut *lock(&self.0.last_seen), at), model.intents.past);
         if at > before {
-            checks.judging(past, |check| self.report(before, check.time_passes()));
+            checks.judging(past, |check| self.report(past, before, check.time_passes()));
         }
         self.triggers().fact(node, fact, &model);
-        checks.judging(past, |check| self.report(at, check.fact(Seen { node, at, fact, model: &model })));
+        checks.judging(past, |check| self.report(past, at, check.fact(Seen { node, at, fact, model: &model })));
         model.fact(node, at, fact);
-        checks.judging(past, |check| self.report(at, check.after_fact(Seen { node, at, fact, model: &model })));
+        checks.judging(past, |check| self.report(past, at, check.after_fact(Seen { node, at, fact, model: &model })));
     }
 
     /// `node` makes `claim` at `at`.
     pub fn claim(&self, node: usize, at: Duration, claim: &Claim) {
         let mut checks = self.checks();
         let mut model = self.model_mut();
-        checks.judging(model.intents.past, |check| self.report(at, check.claim(node, claim, &model)));
+        let past = model.intents.past;
+        checks.judging(past, |check| self.report(past, at, check.claim(node, claim, &model)));
         if let Claim::Served(range) = claim {
             model.drop_remnants(node, range);
         }
@@ -115,10 +116,10 @@ impl Observer {
         self.model_mut().ended(node, at);
     }
 
-    /// The cluster that began with [`Past::Skewed`] is fully replicated, so it has one history from here on.
-    pub fn end_skew(&self) {
-        if self.model().intents.past == Past::Skewed {
-            self.model_mut().end_skew();
+    /// The cluster that began with [`Past::Skewed`] is fully replicated, so it has one history from `at` on.
+    pub fn end_skew(&self, at: Duration) {
+        if matches!(self.model().intents.past, Past::Skewed | Past::Diverged) {
+            self.model_mut().end_skew(at);
         }
     }
 
@@ -187,7 +188,8 @@ impl Observer {
     pub fn finish(&self) -> (Vec<Violation>, Story) {
         let mut checks = self.checks();
         let end = self.reporter().last_seen();
-        checks.each(|check| self.report(end, check.time_passes()));
+        let past = self.model().intents.past;
+        checks.each(|check| self.report(past, end, check.time_passes()));
         self.reporter().finish(|message| checks.log.blame(message, &checks.keys))
     }
 
@@ -203,8 +205,8 @@ impl Observer {
         self.0.model.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn report(&self, at: Duration, found: Found) {
-        if let Some((invariant, message)) = found {
+    fn report(&self, past: Past, at: Duration, found: Found) {
+        if let Some((invariant, message)) = found.filter(|_| past != Past::Diverged) {
             let place = if self.0.is_copy { "in a copy of the cluster, " } else { "" };
             self.reporter().violation(invariant, at, format!("{place}{message}"));
         }

@@ -119,13 +119,15 @@ impl Requests {
     pub fn judge(&self, cluster: &ClusterModel, unknown: &KeyRange) -> Vec<Violation> {
         let mut model = Model { cluster, changes: &cluster.changes, unknown, ordered: BTreeMap::new() };
         let mut wrong = Vec::new();
-        for read in &self.reads {
+        // The history of the clients is older than a cluster that has come back from snapshots.
+        for read in self.reads.iter().filter(|read| *read.during.start() >= cluster.skew_ended) {
             if let Err(why) = model.judge_read(read) {
                 let (what, asked) = (&read.what, show::time(*read.during.start()));
                 wrong.push(Violation::new(read.invariant, *read.during.end(), format!("{what} from {asked} on {why}")));
             }
         }
-        wrong.extend(self.writes.iter().filter_map(|write| model.judge_write(write)));
+        let writes = self.writes.iter().filter(|write| write.ended >= cluster.skew_ended);
+        wrong.extend(writes.filter_map(|write| model.judge_write(write)));
         for (key, asked) in &self.deletions {
             wrong.extend(model.judge_deletions(key, asked.iter().flatten().collect(), self.deleted_until));
         }
@@ -139,7 +141,7 @@ impl Model<'_> {
         let is_known = match self.cluster.intents.past {
             Past::Known => true,
             Past::Unknown => self.changes.keys(&KeyRange::of_key(key)).next().is_some(),
-            Past::Skewed | Past::Forked => false,
+            Past::Skewed | Past::Diverged | Past::Forked => false,
         };
         if !is_known || self.unknown.contains(key) || self.changes.was_recovered(key) {
             return None;

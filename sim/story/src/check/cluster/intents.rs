@@ -27,6 +27,9 @@ pub enum Past {
     Unknown,
     /// The same, and the folders are of different moments, so their descriptors may contradict each other.
     Skewed,
+    /// The same, and the folders have run apart since, so their logs may differ at one index. The checks follow the facts,
+    /// but only clients judge until the skew has ended.
+    Diverged,
     /// Nodes have forgotten their votes and acknowledgements, so no promise of raft holds. Only clients judge.
     Forked,
 }

@@ -54,6 +54,8 @@ pub struct ClusterModel {
     pub folders: Folders,
     /// What faults and administrators do on purpose.
     pub intents: Intents,
+    /// The time from which a cluster that began with [`Past::Skewed`] has one history; zero for any other cluster.
+    pub(crate) skew_ended: Duration,
     /// The changes that stores keep for watches.
     pub histories: Histories,
     /// The clocks of the shards.
@@ -176,7 +178,8 @@ impl ClusterModel {
         self.copies.drop_remnants(node, served);
     }
 
-    pub(super) fn end_skew(&mut self) {
+    pub(super) fn end_skew(&mut self, at: Duration) {
+        self.skew_ended = at;
         self.intents.past = Past::Unknown;
         self.shards.forget_dead();
         self.changes.forget_recoveries();

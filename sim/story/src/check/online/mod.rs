@@ -37,7 +37,7 @@ pub(super) trait Check {
 
     /// The least that the model must know of the cluster's history for this check to hold.
     fn bears(&self) -> Past {
-        Past::Skewed
+        Past::Diverged
     }
 
     /// Judges the model that the fact has left.

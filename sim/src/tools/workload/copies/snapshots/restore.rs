@@ -95,7 +95,7 @@ async fn start_without_key(world: &World, rng: &mut Rng) -> World {
     sleep(rng.duration(millis(500), MEMORY_SAVED)).await;
     second::kill(world, &nodes, KillKind::Process).await;
     world.record().count("restores of volumes after a start without the key", 1);
-    let rewound = world.rewound(Past::Skewed);
+    let rewound = world.rewound(Past::Diverged);
     nodes.iter().for_each(|node| rewound.give_folder(*node, &world.disk(*node).image(), false));
     rewound
 }
