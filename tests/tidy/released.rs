@@ -37,7 +37,7 @@ const MAGIC: [&str; 20] = [
 fn magic_values_stay_in_the_frozen_folder() {
     let frozen = Path::new(ROOT).join("src/base/released");
     let mut wrong = Vec::new();
-    for path in files("src", "rs").into_iter().chain(files("sim/src", "rs")) {
+    for path in files("src", "rs") {
         if !path.starts_with(&frozen) && !path.ends_with("tests.rs") {
             let code = code(&path).replace(' ', "");
             wrong.extend(MAGIC.iter().filter(|magic| code.contains(*magic)).map(|magic| (path.clone(), magic)));

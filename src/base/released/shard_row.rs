@@ -84,7 +84,7 @@ where
     RT: DeserializeOwned + Default,
 {
     /// The row with these bytes. It may end between two fields, but not inside one.
-    pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
+    pub fn read(bytes: &[u8]) -> Result<Self, CodecError> {
         let rest = &mut without_version(bytes)?;
         let row = ShardRow {
             first: take(rest)?,

@@ -198,3 +198,12 @@ pub struct Judged {
     /// The version of the key from then on; `None` where it is missing.
     pub version: Option<u64>,
 }
+
+/// An entry among the recent writes that the row of a key remembers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RecentWrite {
+    /// A write with this id had this result.
+    Id(WriteId, Judged),
+    /// One of the key's [buckets](WriteId::bucket) has got a write.
+    Spill,
+}

@@ -55,7 +55,7 @@ pub use forward::{Forward, Forwarded};
 #[doc(hidden)]
 pub use goodbye::Goodbye;
 pub use health::{Health, Oversight, Problem, ProblemCode, Severity};
-pub use key::{Found, Judged, Read, ReadDetail, Ttl, Value, Versioned, When, Write, WriteDetail, Written};
+pub use key::{Found, Judged, Read, ReadDetail, RecentWrite, Ttl, Value, Versioned, When, Write, WriteDetail, Written};
 pub use knowledge::{Inventory, Knowledge, Policy};
 pub use nodes::{EtcdPort, MemberInfo, StoreInfo, StoreState};
 pub use program::{Change, KEYS_MAX, KeyUse, Program, Ran, Slot, Step, StepResult, Test};
@@ -76,7 +76,7 @@ pub use traffic::Traffic;
 pub use txn::{Effect, LockOwner, LongLock, Seen, Settlements, Take, TxnAnswer, TxnId, TxnOp};
 pub use watch::{Changed, Happened, News, Poll, Polled, Span};
 pub(crate) use write_id::Scope;
-pub use write_id::{RecentWrite, Sequence, WriteId};
+pub use write_id::{Sequence, WriteId};
 
 use crate::types::{
     CallId, Epoch, FolderVersion, Incarnation, KeyRange, NodeToken, Peer, ReplicaId, ShardId, ShardRoute, StoreId,

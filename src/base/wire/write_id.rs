@@ -6,7 +6,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
-use super::{Judged, encode};
+use super::encode;
 use crate::tagged::Tagged;
 
 /// Stands between a key and the number of its bucket. The zeros keep other keys from sorting between the two, also
@@ -28,15 +28,6 @@ pub struct WriteId {
 }
 
 crate::tagged_fields!(WriteId { untagged: [hash, scope, keeps_results, may_spill] });
-
-/// An entry among the recent writes that the row of a key remembers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RecentWrite {
-    /// A write with this id had this result.
-    Id(WriteId, Judged),
-    /// One of the key's [buckets](WriteId::bucket) has got a write.
-    Spill,
-}
 
 /// Whose retries an id recognises.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

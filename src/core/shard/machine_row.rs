@@ -35,7 +35,7 @@ impl KvMachine {
     /// whole: with a default in its place, this replica would apply entries in another way than the others.
     pub fn decode(row: &[u8]) -> Result<KvMachine, CodecError> {
         let ShardRow { first, time, fence, tail, sessions, packed_sessions, replays, packed_replays, tagged } =
-            ShardRow::decode(row)?;
+            ShardRow::read(row)?;
         let (shard, sums, preparation, revision) = first;
         let machine = KvMachine {
             shard,
