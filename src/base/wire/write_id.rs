@@ -131,7 +131,7 @@ impl WriteId {
 
     /// The last of all [buckets](Self::bucket) of `key`.
     pub fn last_bucket(key: &[u8]) -> Bytes {
-        WriteId::named([u8::MAX; 16]).bucket(key)
+        WriteId::plain([u8::MAX; 16], Scope::Anyone).bucket(key)
     }
 
     /// The keys that a shard boundary at `position` would part from some of their buckets, the shortest first.

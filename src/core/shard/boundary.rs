@@ -59,7 +59,10 @@ mod tests {
             legal_boundary(&view, &KeyRange { start: start.into(), end: end.into() }, wanted).unwrap()
         };
         let among = |key: &[u8]| [key, &[0; 16], b"!"].concat();
-        for wanted in [b"busy\0".to_vec(), b"busy\0\0".to_vec(), among(b"busy"), WriteId::last_bucket(b"busy").into()] {
+        let bucket = |number: &str| [&among(b"busy"), &b"ids."[..], number.as_bytes()].concat();
+        for wanted in
+            [b"busy\0".into(), b"busy\0\0".into(), among(b"busy"), bucket("000"), bucket("5ab"), bucket("fff")]
+        {
             assert_eq!(moved("", b"", &wanted), Some("busy".into()));
             assert_eq!(moved("busy", b"", &wanted), Some("busy\x01".into()));
             assert_eq!(moved("busy", b"busy\x01", &wanted), None);
