@@ -4,14 +4,14 @@ use std::{
     collections::BTreeSet,
     sync::{
         Arc, Mutex,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicU16, AtomicU64, Ordering},
     },
     time::Duration,
 };
 
 use crate::{
     config::Limits,
-    types::{CallId, ClusterId, Incarnation, NodeToken, StoreId},
+    types::{CallId, ClusterId, ClusterVersion, Incarnation, NodeToken, StoreId},
     wire::Body,
 };
 
@@ -63,6 +63,8 @@ pub struct SharedIdentity {
     durable: Vec<Arc<AtomicU64>>,
     /// While the folder has `end` batches, envelopes announce `start`.
     hidden: Arc<Mutex<std::ops::Range<u64>>>,
+    /// The number of the cluster's version, as far as this node knows it.
+    version: Arc<AtomicU16>,
 }
 
 impl SharedIdentity {
@@ -73,7 +75,7 @@ impl SharedIdentity {
 
     /// As [`Self::new`]. `durable` has the number of the last durable batch in each file of the data folder.
     pub fn with_durable(identity: Identity, durable: Vec<Arc<AtomicU64>>) -> Self {
-        Self { identity: Arc::new(Mutex::new(identity)), durable, hidden: Arc::default() }
+        Self { identity: Arc::new(Mutex::new(identity)), durable, hidden: Arc::default(), version: Arc::default() }
     }
 
     /// The present identity.
@@ -99,6 +101,16 @@ impl SharedIdentity {
         let mut hidden = self.hidden.lock().expect("no holder panics");
         let start = if before == hidden.end { hidden.start } else { before };
         *hidden = start..before + 1;
+    }
+
+    /// The version of the cluster, which decides the form in which the network sends causes.
+    pub(crate) fn version(&self) -> ClusterVersion {
+        ClusterVersion(self.version.load(Ordering::Relaxed)).max(ClusterVersion::FIRST)
+    }
+
+    /// The cluster has at least this version.
+    pub(crate) fn learn_version(&self, version: ClusterVersion) {
+        self.version.fetch_max(version.0, Ordering::Relaxed);
     }
 
     /// Sets the cluster, once.

@@ -7,7 +7,10 @@
 use bytes::{Buf, BytesMut};
 
 use super::hello::{Hello, MAGIC, PROTOCOL, Refusal};
-use crate::wire::{Body, Envelope, decode, encode, encode_into, encoded_bytes};
+use crate::{
+    types::ClusterVersion,
+    wire::{Body, Envelope, Goodbye, decode, encode, encode_into, encoded_bytes},
+};
 
 const HEADER_BYTES: usize = 8;
 
@@ -23,6 +26,8 @@ const REASON_BYTES_MAX: usize = 512;
 const HELLO: u8 = 1;
 const ENVELOPE: u8 = 2;
 const REFUSAL: u8 = 3;
+/// Since [`ClusterVersion::CAUSES`].
+const GOODBYE: u8 = 4;
 
 /// A frame, decoded.
 #[derive(Debug)]
@@ -33,6 +38,8 @@ pub enum Frame {
     Envelope(Envelope),
     /// The reason why the sender ends the connection.
     Refusal(String),
+    /// The sender stops.
+    Goodbye(Goodbye),
 }
 
 /// Appends a hello.
@@ -51,6 +58,16 @@ pub fn put_envelope(out: &mut Vec<u8>, envelope: &Envelope) {
 /// Appends a refusal.
 pub fn put_refusal(out: &mut Vec<u8>, why: &str) {
     put(out, REFUSAL, &why.as_bytes()[..why.floor_char_boundary(REASON_BYTES_MAX)]);
+}
+
+/// Appends a goodbye. In a cluster with an older `version` it is the text of a refusal, which a build without goodbyes
+/// takes for any other end of the connection.
+pub fn put_goodbye(out: &mut Vec<u8>, goodbye: Goodbye, version: ClusterVersion) {
+    if version >= ClusterVersion::CAUSES {
+        put(out, GOODBYE, &encode(&goodbye));
+    } else {
+        put_refusal(out, &goodbye.to_string());
+    }
 }
 
 /// Bytes of a body's encoding, counted without encoding it.
@@ -113,7 +130,11 @@ fn read(payload: &[u8]) -> Result<Frame, Refusal> {
     match payload.split_first() {
         Some((&HELLO, content)) => read_hello(content).map(Frame::Hello),
         Some((&ENVELOPE, content)) => decode(content).map(Frame::Envelope).map_err(malformed),
-        Some((&REFUSAL, content)) => Ok(Frame::Refusal(String::from_utf8_lossy(content).into_owned())),
+        Some((&REFUSAL, content)) => {
+            let why = String::from_utf8_lossy(content).into_owned();
+            Ok(Goodbye::parse(&why).map_or(Frame::Refusal(why), Frame::Goodbye))
+        }
+        Some((&GOODBYE, content)) => decode(content).map(Frame::Goodbye).map_err(malformed),
         Some((kind, _)) => Err(Refusal::Malformed(format!("no frame is of kind {kind}"))),
         None => Err(Refusal::Malformed("a frame without a kind".into())),
     }

@@ -25,7 +25,7 @@ pub use hello::{Hello, PROTOCOL, Refusal, judge};
 pub use stamp::{Stamp, check};
 
 use super::{Channel, Identity, Sender};
-use crate::wire::Body;
+use crate::wire::{Body, Goodbye};
 use frame::Frame;
 
 /// Bytes of memory that an idle connection may keep.
@@ -49,6 +49,9 @@ pub enum Verdict {
     /// The other side refused this one, for this reason.
     #[error("the other side refused: {0}")]
     Refused(String),
+    /// The other side stops.
+    #[error("the other side stops")]
+    Left(Goodbye),
 }
 
 impl From<Refusal> for Verdict {
@@ -109,6 +112,7 @@ impl Link {
             None => Ok(None),
             Some(Frame::Hello(hello)) => self.meet(ours, hello).map(Some),
             Some(Frame::Refusal(why)) => Err(Verdict::Refused(why)),
+            Some(Frame::Goodbye(goodbye)) => Err(Verdict::Left(goodbye)),
             Some(Frame::Envelope(envelope)) => {
                 let peer = self.peer.as_ref().ok_or(Refusal::NoHello)?;
                 let sender = check(ours, &peer.identity, &envelope)?;

@@ -164,12 +164,11 @@ impl<E: Env> Connection<E> {
                 end = &mut reading => end,
             }
         };
-        if let End::Verdict(_, Verdict::Refused(why)) = &end
-            && let Some(calls) = writes.not_taken(why)
-        {
+        if let End::Verdict(_, left @ Verdict::Left(goodbye)) = &end {
+            let calls = writes.not_taken(*goodbye);
             probe!(Routing, !calls.is_empty(), "a node that stops has not taken a write that was sent to it");
             shared.report(NetworkEvent::NotTaken { calls }).await;
-            return End::Broken("the other side stops".into());
+            return End::Broken(left.to_string());
         }
         writer.send_refusal(shared, &mut reader, &end).await;
         end
@@ -287,7 +286,7 @@ impl<E: Env> Writer<E> {
             let bodies = outbox.take(WRITE_BYTES.get() as u64);
             if bodies.is_empty() && outbox.is_hung_up() {
                 if let Some(goodbye) = writes.goodbye() {
-                    link::put_refusal(&mut self.frames, &goodbye);
+                    frame::put_goodbye(&mut self.frames, goodbye, shared.identity.version());
                     let _ = self.write().await;
                 }
                 // The other side closes too when it reads the end, and so the reader ends.

@@ -1,8 +1,6 @@
 //! The graceful end of a connection for requests. A write that is on its way when a connection closes has an unknown
 //! outcome. So a node that stops takes no further envelope, answers the writes that it has taken, and names the last
 //! envelope that it took. The caller then knows that its later requests did not happen, and sends them elsewhere.
-//!
-//! The goodbye is the text of a refusal, so an older build takes it for any other end of the connection.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -81,10 +79,10 @@ impl Writes {
         lock(&self.0).unanswered.is_empty()
     }
 
-    /// The text of the goodbye, after [`Self::close`].
-    pub fn goodbye(&self) -> Option<String> {
+    /// The goodbye, after [`Self::close`].
+    pub fn goodbye(&self) -> Option<Goodbye> {
         let state = lock(&self.0);
-        state.is_closed.then(|| Goodbye { last_taken: state.last_taken }.to_string())
+        state.is_closed.then_some(Goodbye { last_taken: state.last_taken })
     }
 
     /// The writes that this side has sent.
@@ -93,9 +91,8 @@ impl Writes {
         SentWrites { last: state.sent.iter().map(|(_, call)| *call).collect(), earlier_max: state.earlier_max }
     }
 
-    /// The calls that the other side has not taken, if its `refusal` is a goodbye.
-    pub fn not_taken(&self, refusal: &str) -> Option<Vec<CallId>> {
-        let last = Goodbye::parse(refusal)?.last_taken;
-        Some(lock(&self.0).sent.iter().filter(|(seq, _)| *seq > last).map(|(_, call)| *call).collect())
+    /// The calls that the other side has not taken before its goodbye.
+    pub fn not_taken(&self, Goodbye { last_taken }: Goodbye) -> Vec<CallId> {
+        lock(&self.0).sent.iter().filter(|(seq, _)| *seq > last_taken).map(|(_, call)| *call).collect()
     }
 }

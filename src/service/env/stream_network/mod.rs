@@ -32,6 +32,7 @@ mod connection;
 mod dial;
 mod goodbye;
 mod outbox;
+mod reworded;
 
 use std::{
     collections::BTreeMap,
@@ -54,7 +55,7 @@ use super::{
 };
 use crate::{
     log,
-    types::{CallId, ClusterId, NodeToken},
+    types::{CallId, ClusterId, ClusterVersion, NodeToken},
     wire::Body,
 };
 use outbox::Outbox;
@@ -145,7 +146,11 @@ impl<E: Env> Network for StreamNetwork<E> {
     }
 
     fn reply(&self, via: &Via, mut body: Body) {
-        body.fit_causes_to(crate::types::ClusterVersion::FIRST);
+        let version = self.shared.identity.version();
+        body.fit_causes_to(version);
+        if E::BUGGIFY && version >= ClusterVersion::CAUSES {
+            reworded::at_site::<E>(&mut body);
+        }
         match via {
             Via::Dialled { channel, address } => self.send(*channel, address, body),
             Via::Accepted(number) => {

@@ -176,7 +176,9 @@ impl Folder {
         let Record { node, incarnation, cluster, store, .. } = self.record;
         let engines = [Some(&self.engine), self.prophet.as_ref()];
         let durable = engines.into_iter().flatten().map(Engine::durable).collect();
-        SharedIdentity::with_durable(Identity { cluster, node, store, incarnation }, durable)
+        let identity = SharedIdentity::with_durable(Identity { cluster, node, store, incarnation }, durable);
+        identity.learn_version(self.address_book.version);
+        identity
     }
 }
 

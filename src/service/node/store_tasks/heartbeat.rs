@@ -206,6 +206,7 @@ impl<E: Env> HeartbeatClient<E> {
     /// The cluster has this version. A new leader of Prophet may not have heard of the newest one yet. It is written
     /// down at once, so that a restarted node serves the same requests before Prophet answers.
     async fn save_version(&self, version: ClusterVersion) -> Result<(), NodeError> {
+        self.context.identity.learn_version(version);
         let has_risen = {
             let mut address_book = self.context.address_book();
             let has_risen = address_book.version < version;
