@@ -231,7 +231,7 @@ mod tests {
         let trace = Trace::new();
         trace.note(1_500_000_000, 2, "-> node{}, {} bytes", [3, 77]);
         trace.record(2, 100, "decides", "to stop");
-        trace.fact(3, 0, &Fact::Decision("x".into()));
+        trace.fact(3, 0, &Fact::Decision(matrixkv::types::DecisionKind::Other, "x".into()));
         assert_eq!(trace.tail()[0], "    1.500000000 n2   -> node3, 77 bytes");
         assert_eq!(trace.text().lines().count(), 3);
         (0..1000).for_each(|n| trace.note(n, 0, "{}", [n]));

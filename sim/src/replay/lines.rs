@@ -155,7 +155,7 @@ pub fn facts(recording: &Recording, words: &mut Words) -> Vec<Happening> {
     let shown = shown.map(|(at, node, fact)| {
         let (kind, shard) = kind(fact);
         let text = match fact {
-            Fact::Decision(text) => text.clone(),
+            Fact::Decision(_, text) => text.clone(),
             fact => format!("{fact:?}"),
         };
         Happening(at / 1000, Some(*node), words.of(kind), shard, words.of(cut(text)))
@@ -184,7 +184,7 @@ fn kind(fact: &Fact) -> (&'static str, u64) {
         Fact::Destroyed { shard, .. } => ("destroyed", shard.0),
         Fact::Quarantined { shard, .. } => ("quarantined", shard.0),
         Fact::Stale { shard, .. } => ("stale-message", shard.0),
-        Fact::HeldDown { .. } | Fact::OperatorEnded { .. } | Fact::Decision(_) => ("decision", 0),
+        Fact::HeldDown { .. } | Fact::OperatorEnded { .. } | Fact::Decision(..) => ("decision", 0),
         Fact::Uses { .. } => ("version", 0),
         Fact::Unfinished { .. } => ("under way", 0),
         Fact::Disk(_) => ("disk", 0),

@@ -26,6 +26,18 @@ pub enum ReadFault {
 #[error("{0}")]
 struct Unreadable(String);
 
+/// The error for a block that is needed, and has only zeros, as its checksum has. No check of all blocks can find it.
+#[doc(hidden)]
+#[derive(Debug, thiserror::Error)]
+#[error("{0}: {DAMAGED}")]
+pub struct Zeroed(pub String);
+
+impl From<Zeroed> for io::Error {
+    fn from(zeroed: Zeroed) -> io::Error {
+        io::Error::new(io::ErrorKind::InvalidData, zeroed)
+    }
+}
+
 impl ReadFault {
     /// The fault behind `error`; `None` for other errors, such as a full disk.
     pub fn of(error: &io::Error) -> Option<ReadFault> {

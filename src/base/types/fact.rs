@@ -198,7 +198,7 @@ pub enum Fact {
         version: ClusterVersion,
     },
     /// A decision worth a line in the trace, such as an operator of Prophet's or a store's registration.
-    Decision(String),
+    Decision(DecisionKind, String),
     /// An operation on a disk.
     Disk(DiskFact),
     /// The log of a replica is durable up to its last entry.
@@ -371,6 +371,19 @@ pub struct RowChange {
     pub is_locked: bool,
     /// The XXH3 hash of the value, if the change writes one. Only a simulation computes it.
     pub value_hash: Option<u64>,
+}
+
+/// What a [`Fact::Decision`] is about.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum DecisionKind {
+    /// An operator begins to repair a shard.
+    Repair,
+    /// An operator of another kind begins, or cannot begin again.
+    Move,
+    /// An operator has ended.
+    OperatorEnd,
+    /// Anything else, such as the state of a store, a setting or a merge.
+    Other,
 }
 
 /// The command that changes a row.

@@ -18,7 +18,7 @@ mod version;
 
 pub use attempts::Attempts;
 pub use epoch::Epoch;
-pub use fact::{Cause, DiskFact, Fact, Part, RowChange, RowState, Stale};
+pub use fact::{Cause, DecisionKind, DiskFact, Fact, Part, RowChange, RowState, Stale};
 pub use id::{CallId, ClusterId, FolderVersion, Incarnation, NodeToken, ReplicaId, ShardId, StoreId};
 pub use layout::{Layout, is_etcd_head, newest};
 #[doc(hidden)]

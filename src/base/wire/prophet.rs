@@ -401,8 +401,9 @@ pub struct OperatorInfo {
 
 crate::tagged_fields!(OperatorInfo { untagged: [shard, kind, steps, done, reason, outcome, age_ms], 1 => end });
 
-/// The ways in which an operator ends.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// The ways in which an operator ends. Programs see the names of the variants.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr, strum::EnumString)]
+#[strum(serialize_all = "kebab-case")]
 pub enum OperatorEnd {
     /// All its steps are done.
     Done,

@@ -408,10 +408,13 @@ fn failed(failure: &Failure) -> End {
         Failure::Unauthenticated(_) => eprintln!("matrixkv: {failure}; {TOKEN_HINT}"),
         _ => eprintln!("matrixkv: {failure}"),
     }
-    match RequestError::behind(failure) {
-        Some(RequestError::NotSent(_)) => End::Unreachable,
-        Some(RequestError::Lost(_)) | None => End::NotDone,
-    }
+    End::NotDone
+}
+
+/// Prints why no node has answered a first request.
+fn unanswered(error: &RequestError) -> End {
+    eprintln!("matrixkv: {error}");
+    if matches!(error, RequestError::NotSent(_)) { End::Unreachable } else { End::NotDone }
 }
 
 /// Prints what is wrong with the command line.

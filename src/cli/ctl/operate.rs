@@ -54,7 +54,12 @@ enum Trace {
     /// There is none.
     Absent,
     /// It has ended, with this text.
-    Ended(String),
+    Ended(OperatorEnd, String),
+}
+
+/// How `operator` has ended. An older node tells that only in words.
+fn end_of(operator: &crate::api::operators::Operator) -> OperatorEnd {
+    operator.end.parse().unwrap_or_else(|_| OperatorEnd::parse(&operator.outcome))
 }
 
 /// The result of waiting.
@@ -261,7 +266,7 @@ impl<E: Env> Asker<'_, E> {
                             return Looked::End(End::Unknown);
                         }
                         Trace::Open | Trace::Absent => why,
-                        Trace::Ended(outcome) => match OperatorEnd::parse(&outcome) {
+                        Trace::Ended(end, outcome) => match end {
                             OperatorEnd::Done => {
                                 print_line!("done; Prophet has changed the shard again since: {why}");
                                 return Looked::End(End::Done);
@@ -308,10 +313,10 @@ impl<E: Env> Asker<'_, E> {
         let age_max = self.env.now().since(began).as_millis() as u64;
         let ours = recent.into_iter().find(|operator| {
             // The present command replaced an operator of an earlier one.
-            let is_earlier = OperatorEnd::parse(&operator.outcome) == OperatorEnd::Replaced;
+            let is_earlier = end_of(operator) == OperatorEnd::Replaced;
             operator.age_ms <= age_max && !is_earlier && operator.kind == "admin" && operator.shard == shard
         });
-        ours.map_or(Trace::Absent, |operator| Trace::Ended(operator.outcome))
+        ours.map_or(Trace::Absent, |operator| Trace::Ended(end_of(&operator), operator.outcome))
     }
 
     /// Whether the command was decided although its answer did not come.

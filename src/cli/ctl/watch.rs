@@ -56,13 +56,17 @@ impl Watched {
 }
 
 pub(super) async fn watch<E: Env>(env: &E, client: &Client<E>, options: Watched) -> End {
-    let begun = match (options.resume.as_deref().map(values::token), options.keys()) {
-        (Some(Ok(token)), _) => client.resume_watch(&token).await,
+    let begin = match (options.resume.as_deref().map(values::token), options.keys()) {
+        (Some(Ok(token)), _) => Either::Left(async move { client.resume_watch(&token).await }),
         (Some(Err(why)), _) => return usage(&why),
-        (None, Ok(keys)) => client.watch(keys, if options.list { Start::List } else { Start::Now }).await,
+        (None, Ok(keys)) => Either::Right(client.watch(keys, if options.list { Start::List } else { Start::Now })),
         (None, Err(why)) => return usage(why),
     };
-    let mut watch = match begun {
+    // The failure of a watch does not tell whether any node was reached, and the exit status must.
+    if let Err(error) = client.request("GET", "/health", None, b"").await {
+        return super::unanswered(&error);
+    }
+    let mut watch = match begin.await {
         Ok(watch) => watch,
         Err(failure) => return failed(&failure),
     };

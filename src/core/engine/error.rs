@@ -6,8 +6,8 @@ use bytes::Bytes;
 
 use super::{FORMAT_VERSION, MIGRATED_FORMAT, PLAIN_FORMAT, Table};
 use crate::{
-    env::{DAMAGED, ReadFault},
-    types::brief,
+    env::{DAMAGED, ReadFault, Zeroed},
+    types::{ShardId, brief},
 };
 
 /// A failure of the disk or of the stored data. The node exits, unless it can repair what is damaged.
@@ -18,7 +18,7 @@ pub enum EngineError {
     Disk(String),
     /// A page or the journal cannot be read as it was written. The node may replace its files.
     #[error("{1}")]
-    BadFile(ReadFault, String),
+    BadFile(ReadFault, BadRead),
     /// Another version of MatrixKV wrote the file.
     #[error("{path}: data format {found}; this build reads format {PLAIN_FORMAT} to {FORMAT_VERSION}. {}", remedy(*found))]
     Format {
@@ -36,6 +36,18 @@ pub enum EngineError {
     /// A read that [may not wait](super::Patience::Fails) needs a row that is in no cache. The engine goes on.
     #[error("a row is not in memory")]
     Cold(Box<Miss>),
+}
+
+/// A read that has met a bad page.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{why}")]
+pub struct BadRead {
+    /// The error in words.
+    pub why: String,
+    /// Whether a block had only zeros.
+    pub is_zeroed: bool,
+    /// The shard whose turn has met the error, if one has.
+    pub shard: Option<ShardId>,
 }
 
 /// The row at which a read would have waited for the disk.
@@ -75,7 +87,10 @@ impl EngineError {
     /// An error of the disk, with its [`ReadFault`] if it has one.
     pub fn io(error: &std::io::Error) -> Self {
         match ReadFault::of(error) {
-            Some(fault) => Self::BadFile(fault, error.to_string()),
+            Some(fault) => {
+                let is_zeroed = error.get_ref().is_some_and(|inner| inner.is::<Zeroed>());
+                Self::BadFile(fault, BadRead { why: error.to_string(), is_zeroed, shard: None })
+            }
             None => Self::Disk(error.to_string()),
         }
     }
@@ -88,7 +103,7 @@ impl EngineError {
     pub(super) fn reworded(self, text: impl FnOnce(String) -> String) -> Self {
         match self {
             Self::Disk(why) => Self::Disk(text(why)),
-            Self::BadFile(fault, why) => Self::BadFile(fault, text(why)),
+            Self::BadFile(fault, read) => Self::BadFile(fault, BadRead { why: text(read.why), ..read }),
             other => other,
         }
     }

@@ -40,7 +40,7 @@ mod view;
 mod wal;
 
 pub use batch::Batch;
-pub use error::{EngineError, Miss};
+pub use error::{BadRead, EngineError, Miss};
 pub use handle::Engine;
 pub use health::DAMAGED_VALUES_MAX;
 pub use patience::Patience;

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use crate::{
     env::{DAMAGED, ReadFault},
+    released::sentences::parse_damage_line,
     types::ShardId,
 };
 
@@ -17,7 +18,7 @@ const NEIGHBOURS_GROWTH: usize = 8;
 /// A line of the file `store.damaged`: an error that has ended a run of the node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct FileFault {
-    /// Its text, which is all that the file has.
+    /// The error in words, from which older releases read the other fields.
     pub line: String,
     /// Whether it proves damage.
     pub fault: ReadFault,
@@ -30,8 +31,29 @@ pub struct FileFault {
 impl FileFault {
     /// The error in a line of the file.
     pub fn parse(line: &str) -> FileFault {
-        let (fault, is_zeroed, shard) = crate::released::sentences::parse_damage_line(line);
-        FileFault { line: line.into(), fault, is_zeroed, shard }
+        Self::with_fields(line).unwrap_or_else(|| {
+            let (fault, is_zeroed, shard) = parse_damage_line(line);
+            FileFault { line: line.into(), fault, is_zeroed, shard }
+        })
+    }
+
+    /// `None` for the line of an older release, which has only the words.
+    fn with_fields(line: &str) -> Option<FileFault> {
+        let (fields, words) = line.strip_prefix('[')?.split_once("] ")?;
+        let field = |name| fields.split(' ').find_map(|field| field.strip_prefix(name));
+        Some(FileFault {
+            line: words.into(),
+            fault: if field("proven=")?.parse().ok()? { ReadFault::WrongBytes } else { ReadFault::Unreadable },
+            is_zeroed: field("zeroed=")?.parse().ok()?,
+            shard: field("shard=").map(str::parse).transpose().ok()?.map(ShardId),
+        })
+    }
+
+    /// Its line. An older release takes the fields in front for a part of the words.
+    fn text(&self) -> String {
+        let is_proven = self.fault == ReadFault::WrongBytes;
+        let shard = self.shard.map_or_else(String::new, |shard| format!(" shard={}", shard.0));
+        format!("[proven={is_proven} zeroed={}{shard}] {}", self.is_zeroed, self.line)
     }
 }
 
@@ -48,7 +70,7 @@ impl FromIterator<FileFault> for Mark {
 impl Mark {
     /// The text of the file.
     pub fn text(&self) -> String {
-        Vec::from_iter(self.0.iter().map(|fault| fault.line.as_str())).join("\n")
+        Vec::from_iter(self.0.iter().map(FileFault::text)).join("\n")
     }
 
     /// The last error. On a full disk the mark may have no text.
@@ -100,6 +122,19 @@ impl Mark {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_line_is_read_by_its_fields_and_that_of_an_older_release_by_its_words() {
+        for (fault, is_zeroed, shard) in
+            [(ReadFault::WrongBytes, true, None), (ReadFault::Unreadable, false, Some(ShardId(2)))]
+        {
+            let written = FileFault { line: "any words".into(), fault, is_zeroed, shard };
+            assert_eq!(FileFault::parse(&written.text()), written);
+        }
+        let older = FileFault::parse("block 7 of the file has only zeros: the disk is damaged, in a turn of shard-2");
+        assert_eq!((older.fault, older.is_zeroed, older.shard), (ReadFault::WrongBytes, true, Some(ShardId(2))));
+        assert_eq!(parse_damage_line(&older.text()), (older.fault, older.is_zeroed, older.shard), "after a rollback");
+    }
 
     #[test]
     fn neighbours_become_witnesses_once_a_second_shard_has_met_wrong_bytes() {

@@ -7,7 +7,7 @@ use super::{
 use crate::{
     health::Contact,
     planted,
-    types::{Peer, PeerRole, ShardId, StoreId},
+    types::{DecisionKind, Peer, PeerRole, ShardId, StoreId},
     wire::{AdminRequest, ProphetReply, ShardHeartbeat, ShardStep, StoreState},
 };
 
@@ -79,7 +79,10 @@ impl Prophet {
             ShardStep::Remove(peer) => self.remove_replica(shard, peer.store),
         };
         if let Err(why) = begun {
-            self.log_decision(format!("{shard}: the administrator's command no longer applies: {why}"));
+            self.log_decision(
+                DecisionKind::Move,
+                format!("{shard}: the administrator's command no longer applies: {why}"),
+            );
         }
     }
 

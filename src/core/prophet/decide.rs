@@ -15,7 +15,7 @@ use crate::{
     log, planted,
     probe::probe,
     threshold::{Threshold, threshold},
-    types::{Fact, Peer, PeerRole, ReplicaId, ShardId, StoreId},
+    types::{DecisionKind, Fact, Peer, PeerRole, ReplicaId, ShardId, StoreId},
     wire::{OperatorEnd, ShardOrder, ShardStep, StoreInfo, StoreState},
 };
 
@@ -65,7 +65,7 @@ impl Prophet {
         let commanded = view.operators.get(shard).filter(|operator| operator.kind == Kind::Admin);
         let goal = commanded.and_then(|operator| operator.steps.last().copied());
         if let Some(outcome) = view.operators.observe(heartbeat, self.now) {
-            self.log_decision(format!("{shard}: operator {}", outcome.text()));
+            self.log_decision(DecisionKind::OperatorEnd, format!("{shard}: operator {}", outcome.text()));
             // The checkers find Prophet's own goals again, but they know nothing of a command.
             if outcome == OperatorEnd::Overtaken
                 && let Some(goal) = goal
@@ -191,7 +191,8 @@ impl Prophet {
             return Err("nothing is to be done".into());
         }
         let (conf_ver, since) = (known.epoch.conf_ver, self.now);
-        self.log_decision(format!("{shard}: {}: {reason}", draft.kind));
+        let kind = if draft.kind == Kind::Repair { DecisionKind::Repair } else { DecisionKind::Move };
+        self.log_decision(kind, format!("{shard}: {}: {reason}", draft.kind));
         let operator = Operator { kind: draft.kind, steps, done: 0, reason, since, step_since: since, conf_ver };
         self.leader.view_mut().blocked.remove(&shard);
         self.leader.view_mut().operators.start(shard, operator, self.now);
@@ -204,7 +205,7 @@ impl Prophet {
         log::info!("Prophet: {decision}");
         self.leader.view_mut().decisions.push_front((self.now, decision.clone()));
         self.leader.view_mut().decisions.truncate(DECISIONS_MAX);
-        self.log_decision(decision);
+        self.log_decision(DecisionKind::Other, decision);
     }
 
     /// A store for decisions: with its node's name, if that is known.
@@ -213,9 +214,9 @@ impl Prophet {
         known.map_or_else(|| store.to_string(), StoreInfo::full_name)
     }
 
-    pub(super) fn log_decision(&mut self, decision: String) {
+    pub(super) fn log_decision(&mut self, kind: DecisionKind, decision: String) {
         log::debug!(decision);
-        self.next_ready.facts.push(Fact::Decision(decision));
+        self.next_ready.facts.push(Fact::Decision(kind, decision));
     }
 
     /// New orders for shards that `store` leads.

@@ -13,7 +13,7 @@ use crate::{
     planted,
     probe::probe,
     threshold::{Threshold, threshold},
-    types::{ClusterVersion, PeerRole, Shard, ShardId, StoreId},
+    types::{ClusterVersion, DecisionKind, PeerRole, Shard, ShardId, StoreId},
     wire::{BoundaryOrder, Leaderless, ProphetReply, ShardHeartbeat},
 };
 
@@ -161,7 +161,7 @@ impl Prophet {
             let Some(left) = self.partner(store, shard, version, patience) else { continue };
             self.leader.view_mut().merges.ordered.extend([(left, (shard, now)), (shard, (shard, now))]);
             orders.push(BoundaryOrder { shard, version, split_key: None });
-            self.log_decision(format!("{shard} is merged into {left}"));
+            self.log_decision(DecisionKind::Other, format!("{shard} is merged into {left}"));
         }
         if let Some(first) = orders.first() {
             self.decide(format!("{} small and idle shards are merged, the first is {}", orders.len(), first.shard));

@@ -26,7 +26,10 @@ const STALLS_MAX: usize = 64;
 #[cold]
 pub(super) fn blame(error: EngineError, shard: ShardId) -> EngineError {
     match error {
-        EngineError::BadFile(fault, why) => EngineError::BadFile(fault, format!("{why}{BLAME}{}", shard.0)),
+        EngineError::BadFile(fault, read) => EngineError::BadFile(
+            fault,
+            BadRead { why: format!("{read}{BLAME}{}", shard.0), shard: Some(shard), ..read },
+        ),
         other => other,
     }
 }

@@ -30,8 +30,12 @@ pub struct Operator {
     pub done: u32,
     /// The reason for the change.
     pub reason: String,
-    /// How it has ended; empty while it runs.
+    /// How it has ended, in words; empty while it runs.
     pub outcome: String,
+    /// How it has ended: `done`, `overtaken` by another change of the members, `replaced` by another operator, or
+    /// `cancelled`. It is empty while the operator runs, and nodes before 0.1.7 send none.
+    #[serde(default)]
+    pub end: String,
     /// Milliseconds since it began or ended.
     pub age_ms: u64,
 }

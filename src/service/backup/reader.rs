@@ -12,8 +12,10 @@ use super::{
     parts::{Backup, Writer},
 };
 use crate::{
+    api::ErrorCode,
     api::export::{ETCD_ROWS, Next, Page},
     buggify::buggify,
+    client::http::Refused,
     client::{
         Client,
         http::{Answer, RequestError, reason},
@@ -25,6 +27,7 @@ use crate::{
         export,
         rows::{escape, unescape},
     },
+    released::sentences,
     types::Instant,
 };
 
@@ -76,9 +79,13 @@ impl From<RequestError> for Trouble {
 
 /// The JSON of `answer`, if it has succeeded.
 pub(super) fn accepted<T: DeserializeOwned>(answer: &Answer) -> Result<T, Trouble> {
+    let is_lost = |why: &str| match Refused::of(answer).and_then(|refused| refused.code) {
+        Some(code) => code == <&str>::from(ErrorCode::ValueLost),
+        None => sentences::is_value_lost(why),
+    };
     parse(answer).map_err(|why| match answer.status {
         401 | 403 => Trouble::Denied(why),
-        _ if crate::released::sentences::is_value_lost(&why) => Trouble::Lost(why),
+        _ if is_lost(&why) => Trouble::Lost(why),
         _ => Trouble::Nodes(why),
     })
 }

@@ -59,7 +59,7 @@ pub async fn restore<E: Env>(
     on_key: impl Fn() + Clone + Send + 'static,
 ) -> Result<Restored, String> {
     let tool = Arc::new(Tool::new(env, nodes, tries.give_up));
-    tool.reach().await?;
+    tool.reach().await.map_err(|error| error.to_string())?;
     let mut admin = Administrator { tool, timeout: tries.give_up, notes: Vec::new(), refused: Vec::new() };
     let has_keys = has_keys(&admin.tool).await.map_err(|failure| failure.to_string())?;
     if has_keys && !overwrite {

@@ -125,7 +125,7 @@ impl Selection {
         on_key: impl Fn(),
     ) -> Result<Preview, String> {
         let tool = Tool::new(env, nodes, tries.give_up);
-        tool.reach().await?;
+        tool.reach().await.map_err(|error| error.to_string())?;
         let (preview, mut rows) = (Mutex::new(Preview::default()), Rows::new(backup, &self.range.start));
         while let Some(pairs) = self.batch(backup, &mut rows)? {
             let (workers, work) = (tries.in_flight.min(pairs.len()), Mutex::new(pairs.into_iter()));
@@ -155,7 +155,7 @@ impl Selection {
 /// Refuses to write the keys of a protected cluster into another one that has no users.
 async fn demand_protection<E: Env>(tool: &Tool<E>, backup: &Backup) -> Result<(), String> {
     // A cluster that cannot be reached is reported once, and not for each key.
-    tool.reach().await?;
+    tool.reach().await.map_err(|error| error.to_string())?;
     let had_users = backup.lacks_users || backup.metadata.as_ref().is_some_and(|metadata| !metadata.users.is_empty());
     if !had_users {
         return Ok(());

@@ -12,8 +12,8 @@ use hyper::{
     header::{CONNECTION, ETAG},
 };
 use hyper_util::rt::TokioIo;
+use serde::Deserialize;
 
-use super::Failure;
 use crate::{
     api::Outcome,
     env::{Env, within},
@@ -37,16 +37,18 @@ pub enum RequestError {
     Lost(String),
 }
 
-impl RequestError {
-    /// The error whose text `failure` carries, if a request got no answer. Programs match on all variants of
-    /// [`Failure`], so that type cannot get one for it.
-    #[doc(hidden)]
-    pub fn behind(failure: &Failure) -> Option<RequestError> {
-        let text = failure.to_string();
-        let parse = |variant: fn(String) -> RequestError| {
-            text.strip_prefix(&variant(String::new()).to_string()).map(|why| variant(why.into()))
-        };
-        parse(RequestError::NotSent).or_else(|| parse(RequestError::Lost))
+/// The fields of an error's answer by which a client decides. Older nodes send only the text.
+#[derive(Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) struct Refused {
+    pub error: String,
+    pub code: Option<String>,
+    pub next_number: Option<u64>,
+}
+
+impl Refused {
+    pub fn of(answer: &Answer) -> Option<Refused> {
+        serde_json::from_slice(&answer.body).ok()
     }
 }
 

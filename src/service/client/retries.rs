@@ -16,14 +16,13 @@ use std::{
 
 use super::{
     Failure,
-    http::{Answer, RequestError},
+    http::{Answer, Refused, RequestError},
     nodes::Nodes,
     request::Request,
     sessions::{Lease, Sessions},
 };
 use crate::{
-    api::Outcome,
-    env::{Backoff, Env, within},
+    api::env::{Backoff, Env, within},
     invariant::invariant,
     probe::probe,
     types::{Attempts, ClusterVersion, Rng},
@@ -211,7 +210,9 @@ fn stale_number(answer: &Answer) -> Option<StaleNumber> {
     if answer.status != 409 {
         return None;
     }
-    StaleNumber::parse(&serde_json::from_slice::<Outcome>(&answer.body).ok()?.error)
+    let refused = Refused::of(answer)?;
+    // Only the text of an older node has the number.
+    refused.next_number.map(|next| StaleNumber { next }).or_else(|| StaleNumber::parse(&refused.error))
 }
 
 /// The refusal of a copy says nothing of the tries before it.

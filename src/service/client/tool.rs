@@ -64,8 +64,8 @@ impl<E: Env> Tool<E> {
     }
 
     /// Fails if no node answers. Such nodes are not waited for, since their addresses may be wrong.
-    pub async fn reach(&self) -> Result<(), String> {
-        self.nodes.ask(Request::get("/health")).await.map(drop).map_err(|error| error.to_string())
+    pub async fn reach(&self) -> Result<(), RequestError> {
+        self.nodes.ask(Request::get("/health")).await.map(drop)
     }
 
     /// Repeats a request that changes nothing, until it is done or refused for good.

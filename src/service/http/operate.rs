@@ -81,8 +81,9 @@ pub(super) async fn known_operators<E: Env>(front: &Viewer<E>) -> Result<Operato
     })
 }
 
-fn operator(OperatorInfo { shard, kind, steps, done, reason, outcome, age_ms, .. }: OperatorInfo) -> Operator {
-    Operator { shard: shard.0, kind, steps, done, reason, outcome, age_ms }
+fn operator(OperatorInfo { shard, kind, steps, done, reason, outcome, age_ms, end }: OperatorInfo) -> Operator {
+    let end = end.map_or("", <&str>::from).into();
+    Operator { shard: shard.0, kind, steps, done, reason, outcome, end, age_ms }
 }
 
 /// `GET /explain?shard=ID`: the reasons for the shard's present state.

@@ -18,7 +18,7 @@ use std::{
 };
 
 use crate::{
-    types::{Fact, Instant, ShardId, StoreId},
+    types::{DecisionKind, Fact, Instant, ShardId, StoreId},
     wire::{EventKind, LoadSample, Record, Recorded, RunId, RunInfo, TelemetryCursor, TelemetryPage},
 };
 
@@ -123,7 +123,7 @@ impl Telemetry {
             Fact::BecameLeader { .. }
                 | Fact::Quarantined { .. }
                 | Fact::OperatorEnded { .. }
-                | Fact::Decision(_)
+                | Fact::Decision(..)
                 | Fact::Split { leads: true, .. }
                 | Fact::Merged { leads: true, .. }
         ) {
@@ -158,11 +158,13 @@ impl Telemetry {
             Fact::Quarantined { shard, .. } => {
                 self.event(now, EventKind::Repair, format!("{name} has quarantined its replica of {shard}"));
             }
-            Fact::Decision(text) => {
-                if let Some(kind) = kind_of_decision(text) {
-                    self.event(now, kind, text.clone());
-                }
-            }
+            Fact::Decision(kind, text) => match kind {
+                DecisionKind::Repair => self.event(now, EventKind::Repair, text.clone()),
+                DecisionKind::Move => self.event(now, EventKind::Move, text.clone()),
+                DecisionKind::Other => self.event(now, EventKind::Decision, text.clone()),
+                // `Tally::OperatorsEnded` counts it.
+                DecisionKind::OperatorEnd => {}
+            },
             _ => {}
         }
     }
@@ -315,19 +317,6 @@ impl State {
             run.records.shrink_to(2 * run.records.len());
             !run.records.is_empty() || own == Some(*id)
         });
-    }
-}
-
-/// The kind of a line of Prophet's. That of an operator is `SHARD: KIND: REASON` at its start, and `SHARD: operator
-/// OUTCOME` at its end, which is left out since [`Tally::OperatorsEnded`] counts it.
-fn kind_of_decision(text: &str) -> Option<EventKind> {
-    let of_shard =
-        text.strip_prefix("shard-").map(|rest| rest.trim_start_matches(|letter: char| letter.is_ascii_digit()));
-    match of_shard.and_then(|rest| rest.strip_prefix(": ")) {
-        Some(rest) if rest.starts_with("operator ") => None,
-        Some(rest) if rest.starts_with("repair: ") => Some(EventKind::Repair),
-        Some(_) => Some(EventKind::Move),
-        None => Some(EventKind::Decision),
     }
 }
 

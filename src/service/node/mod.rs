@@ -26,7 +26,13 @@ pub use data::folder::doubt_of_folder;
 pub use data::folder::{check_folder, is_own_file};
 pub use start::run;
 
-use crate::{config::Config, engine::EngineError, env::ReadFault, types::ClusterVersion, wire::ProphetRefusal};
+use crate::{
+    config::Config,
+    engine::{BadRead, EngineError},
+    env::ReadFault,
+    types::ClusterVersion,
+    wire::ProphetRefusal,
+};
 
 /// The options of a node.
 #[derive(Clone, Debug)]
@@ -51,7 +57,7 @@ pub enum NodeError {
     /// A file cannot be read as it was written. No node ends with this: it becomes [`Self::Damaged`] or [`Self::Disk`].
     #[doc(hidden)]
     #[error("disk: {1}")]
-    BadFile(ReadFault, String),
+    BadFile(ReadFault, BadRead),
     /// The disk hangs: a turn did not end.
     #[error("disk: a turn has not ended for {0:?} (limits.disk-stall-max)")]
     DiskStalled(std::time::Duration),
@@ -94,7 +100,10 @@ impl From<EngineError> for NodeError {
             EngineError::Format { .. } => NodeError::Start(error.to_string()),
             EngineError::BadFile(fault, why) => NodeError::BadFile(fault, why),
             // A read error makes a value count as damaged too, so this proves nothing.
-            EngineError::DamagedValue(_) => NodeError::BadFile(ReadFault::Unreadable, error.to_string()),
+            EngineError::DamagedValue(_) => NodeError::BadFile(
+                ReadFault::Unreadable,
+                BadRead { why: error.to_string(), is_zeroed: false, shard: None },
+            ),
             EngineError::Disk(_) | EngineError::Damaged(_) | EngineError::Cold(_) => NodeError::Disk(error.to_string()),
         }
     }

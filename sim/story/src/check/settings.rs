@@ -95,7 +95,7 @@ impl Settings {
 
     /// The fault of a decision of Prophet, which knew every change that was acknowledged by `at`.
     pub fn judge_decision(&self, fact: &Fact, at: Duration) -> Option<String> {
-        if let Fact::Decision(decision) = fact {
+        if let Fact::Decision(_, decision) = fact {
             let (_, limit) = LIMITS.iter().find(|(kind, _)| decision.split(": ").nth(1) == Some(kind))?;
             let is_off = self.numbers(limit, at).max() == Some(0);
             return is_off.then(|| format!("{limit} is 0, and Prophet decides: {decision}"));

@@ -57,8 +57,8 @@ pub enum EtcdCommand {
 
 pub(super) async fn run<E: Env>(env: &E, nodes: &[String], command: EtcdCommand) -> End {
     let tool = Tool::new(env, nodes, GIVE_UP);
-    if let Err(why) = tool.reach().await {
-        return failed(&Failure::NotNow(why));
+    if let Err(error) = tool.reach().await {
+        return super::unanswered(&error);
     }
     let running = async {
         let keyspaces = Keyspaces::of(&tool).await?;

@@ -132,9 +132,9 @@ fn attach<F: File>(file: F, path: &Path) -> Result<(Database, u64), EngineError>
         Ok((database, format))
     };
     open().map_err(|why: EngineError| match why {
-        EngineError::BadFile(ReadFault::WrongBytes, why) => {
+        wrong @ EngineError::BadFile(ReadFault::WrongBytes, _) => {
             let causes = format!("it is no data file of this or an older build, or {DAMAGED}");
-            EngineError::BadFile(ReadFault::WrongBytes, format!("{} cannot be opened: {causes}: {why}", path.display()))
+            wrong.reworded(|why| format!("{} cannot be opened: {causes}: {why}", path.display()))
         }
         other => other.reworded(|why| format!("{} cannot be opened: {why}", path.display())),
     })

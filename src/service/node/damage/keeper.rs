@@ -11,7 +11,7 @@ use crate::{
     buggify::buggify,
     config::Config,
     coordinator::{health::HealthChecker, verify::Verifier},
-    engine::EngineError,
+    engine::{BadRead, EngineError},
     env::{Disk, Env, Identity, SharedLock},
     folder_life::{Action, Event, Exit, FileFault, FolderLife, LOOK_EVERY, Local, Mark, State, Survey},
     node::{
@@ -66,7 +66,7 @@ impl<E: Env> FolderKeeper<E> {
                         assert!(matches!(next, Action::AwaitStore), "`run` begins with this action, not {next:?}");
                         return Ok(Some(folder));
                     }
-                    Err(NodeError::BadFile(fault, why)) => Event::NotOpened { fault, why },
+                    Err(NodeError::BadFile(fault, read)) => Event::NotOpened { fault, why: read.why },
                     Err(error) => return Err(error),
                 },
                 action if action.changes_files() => self.change_files(action).await?,
@@ -239,13 +239,14 @@ pub(in crate::node) fn failure<E: Env>(
     disk_state: &DiskState,
     error: NodeError,
 ) -> Result<Event, NodeError> {
-    let (fault, why) = match (error, disk_state.first_error(&context.engine)) {
-        (NodeError::BadFile(fault, why), _) => (fault, why),
+    let (fault, BadRead { why, is_zeroed, shard }) = match (error, disk_state.first_error(&context.engine)) {
+        (NodeError::BadFile(fault, read), _) => (fault, read),
         // Other tasks see only that redb has failed before.
-        (NodeError::Disk(_), Some(EngineError::BadFile(fault, why))) => (fault, why),
+        (NodeError::Disk(_), Some(EngineError::BadFile(fault, read))) => (fault, read),
         (error, _) => return Err(error),
     };
-    Ok(Event::Failed { fault, line: FileFault::parse(&released::sentences::damage_line(fault, &why)), why })
+    let line = FileFault { line: released::sentences::damage_line(fault, &why), fault, is_zeroed, shard };
+    Ok(Event::Failed { fault, line, why })
 }
 
 /// Resolves with the event of `failure`, and never again after that.

@@ -25,7 +25,7 @@ use crate::{
     probe::probe,
     prophet::{Input, Prophet},
     router::{CallError, Rpc},
-    types::{ClusterId, Fact, ReplicaId},
+    types::{ClusterId, DecisionKind, Fact, ReplicaId},
     wire::{JoinReply, JoinRequest, MemberInfo, ProphetReply, Request, Response},
 };
 
@@ -170,7 +170,7 @@ impl<E: Env> ProphetTask<E> {
         let (version, settings) = (self.context.build, self.context.config.cluster.known_in(self.context.build));
         Prophet::write_founding(cluster, &founder, version, settings, &mut batch)?;
         self.commit(engine, batch).await?;
-        self.context.env.observe(&Fact::Decision(format!("{} founds {cluster}", founder.node)));
+        self.context.env.observe(&Fact::Decision(DecisionKind::Other, format!("{} founds {cluster}", founder.node)));
         log::info!(%cluster, "a new cluster is founded");
         self.become_member(cluster, founder.id).await
     }

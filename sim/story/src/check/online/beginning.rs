@@ -26,7 +26,7 @@ impl Check for Beginning {
     fn fact(&mut self, Seen { node, fact, model, .. }: Seen) -> Found {
         let intents = &model.intents;
         match fact {
-            Fact::Decision(what) if what.contains(" founds ") => {
+            Fact::Decision(_, what) if what.contains(" founds ") => {
                 self.founded_with = intents.builds.get(&node).copied();
                 let absent = (0..intents.peers?).find(|peer| !intents.builds.contains_key(peer))?;
                 let why = format!("node{node} founds a cluster before its peer node{absent} has started");

@@ -19,7 +19,7 @@ impl Check for Decisions {
                 let why = format!("node{node} takes the value of \"{key}\" for lost, and another disk has it");
                 Some((Invariant::Recovery, why))
             }
-            Fact::Decision(_) | Fact::HeldDown { .. } => {
+            Fact::Decision(..) | Fact::HeldDown { .. } => {
                 let known_by = model.known_by(at.saturating_sub(REPORTED_WITHIN));
                 let why = model.intents.settings.judge_decision(fact, known_by)?;
                 Some((Invariant::Converged, format!("node{node}: {why}")))

@@ -16,7 +16,7 @@ impl Known {
     pub(super) fn describe(&mut self, what: &What) -> Option<String> {
         match what {
             What::World(text) => Some(text.clone()),
-            What::Fact(_, Fact::Decision(text)) if text.ends_with("operator done") => None,
+            What::Fact(_, Fact::Decision(_, text)) if text.ends_with("operator done") => None,
             What::Fact(
                 _,
                 Fact::Uses { .. }
@@ -25,7 +25,7 @@ impl Known {
                 | Fact::PolicyDecided { .. }
                 | Fact::PolicyKnown { .. },
             ) => None,
-            What::Fact(node, Fact::Decision(text)) => Some(format!("Prophet on node{node}: {text}")),
+            What::Fact(node, Fact::Decision(_, text)) => Some(format!("Prophet on node{node}: {text}")),
             What::Fact(node, fact) => self.describe_fact(fact).map(|text| format!("node{node}: {text}")),
         }
     }
