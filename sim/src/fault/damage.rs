@@ -42,6 +42,8 @@ pub enum Broken {
     Entry,
     /// Its row has an impossible value, and an assertion fails when the replica is opened.
     Contradiction,
+    /// The row of its state machine ends inside a field.
+    Field,
 }
 
 impl fmt::Display for Broken {
@@ -50,6 +52,7 @@ impl fmt::Display for Broken {
             Broken::Row => "an unreadable replica",
             Broken::Entry => "an unreadable log entry",
             Broken::Contradiction => "a replica that contradicts itself",
+            Broken::Field => "a replica whose row ends inside a field",
         })
     }
 }
@@ -72,7 +75,11 @@ impl FaultType for Damage {
     const TAKES_A_VOTER: bool = true;
 
     fn draw(_: &str, Drawn { node, .. }: Drawn, _: &Knobs, rng: &mut Rng) -> Self {
-        Damage { node, group: rng.below(64), what: pick(rng, &[Broken::Row, Broken::Entry, Broken::Contradiction]) }
+        Damage {
+            node,
+            group: rng.below(64),
+            what: pick(rng, &[Broken::Row, Broken::Entry, Broken::Contradiction, Broken::Field]),
+        }
     }
 
     fn nodes(&self) -> Vec<usize> {
@@ -288,6 +295,11 @@ fn write(shard: ShardId, what: Broken, batch: &mut Batch) -> Result<(), EngineEr
         (Broken::Contradiction, _) => {
             // raft-rs never goes back behind what is truncated.
             let row = GroupRow { applied: row.truncated - 1, ..row };
+            batch.put(Table::Group, group_key(shard), encode(&row).into());
+        }
+        (Broken::Field, _) => {
+            // The first byte of a number that has more.
+            let row = GroupRow { machine: [&row.machine[..], &[0x80]].concat().into(), ..row };
             batch.put(Table::Group, group_key(shard), encode(&row).into());
         }
         (Broken::Row | Broken::Entry, _) => batch.put(Table::Group, group_key(shard), RUBBISH.into()),

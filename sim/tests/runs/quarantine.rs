@@ -59,7 +59,9 @@ fn must_heal(knobs: Knobs, plan: Plan) -> Report {
 #[test]
 #[ignore = "long: run by `just soak`"]
 fn a_damaged_replica_is_replaced_on_another_store() {
-    for (seed, node, what) in [(81, 0, Broken::Entry), (82, 3, Broken::Contradiction), (83, 1, Broken::Row)] {
+    for (seed, node, what) in
+        [(81, 0, Broken::Entry), (82, 3, Broken::Contradiction), (83, 1, Broken::Row), (87, 2, Broken::Field)]
+    {
         must_heal(calm(seed, 5), damage_at(15, node, seed, what));
     }
 }
