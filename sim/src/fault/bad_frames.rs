@@ -99,7 +99,7 @@ impl Breach {
             return;
         };
         let is_refused = match &answer {
-            Frame::Refusal(_) => true,
+            Frame::Refusal(_) | Frame::Goodbye(_) => true,
             Frame::Envelope(Envelope {
                 body: Body::Response { response: Response::Routes { routes, stores }, .. },
                 ..

@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::{Damaged, Send, Store, Ticket};
 use crate::{
-    engine::EngineError,
+    engine::{BadRead, EngineError},
     probe::probe,
     raft::Group,
     released::sentences::{BLAME, VALUE_LOST},

@@ -22,7 +22,7 @@ use super::{
     sessions::{Lease, Sessions},
 };
 use crate::{
-    api::env::{Backoff, Env, within},
+    env::{Backoff, Env, within},
     invariant::invariant,
     probe::probe,
     types::{Attempts, ClusterVersion, Rng},

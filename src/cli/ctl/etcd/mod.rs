@@ -9,7 +9,7 @@ use clap::Subcommand;
 use serde_json::{Value, json};
 
 use self::source::SourceArgs;
-use super::{End, failed, show, usage};
+use super::{End, show, usage};
 use crate::{
     api::{
         self,
