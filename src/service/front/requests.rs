@@ -105,13 +105,27 @@ impl<E: Env> Services<E> {
 }
 
 /// A request in flight, until it is dropped: in the count of the node, and in that of its client.
-pub struct InFlight<'a>([&'a AtomicUsize; 2]);
+pub struct InFlight<'a>(#[expect(dead_code, reason = "they are kept for their drop")] [Counted<'a>; 2]);
 
-impl Drop for InFlight<'_> {
-    fn drop(&mut self) {
-        for count in self.0 {
-            count.fetch_sub(1, Ordering::Relaxed);
+/// One in a count, until it is dropped.
+struct Counted<'a>(&'a AtomicUsize);
+
+impl Counted<'_> {
+    #[inline]
+    fn within(count: &AtomicUsize, max: usize) -> Option<Counted<'_>> {
+        let (before, counted) = (count.fetch_add(1, Ordering::Relaxed), Counted(count));
+        if before < max {
+            return Some(counted);
         }
+        planted!(CountRefused, std::mem::forget(counted));
+        probe!(Protocols, "a node has too many requests in flight");
+        None
+    }
+}
+
+impl Drop for Counted<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -369,16 +383,11 @@ impl<E: Env> Front<E> {
 
     /// Counts a request as in flight, unless too many are.
     pub fn try_admit(&self) -> Result<InFlight<'_>, Overloaded> {
-        let in_flight = InFlight([&self.in_flight, &self.client.in_flight]);
-        let Limits { requests_in_flight_max, requests_per_client_max, .. } = self.limits;
-        let overloaded = match in_flight.0.map(|count| count.fetch_add(1, Ordering::Relaxed)) {
-            [all, _] if all >= requests_in_flight_max => Overloaded::Node(requests_in_flight_max),
-            [_, own] if own >= requests_per_client_max => Overloaded::Client(requests_per_client_max),
-            _ => return Ok(in_flight),
-        };
-        planted!(CountRefused, std::mem::forget(in_flight));
-        probe!(Protocols, "a node has too many requests in flight");
-        Err(overloaded)
+        let Limits { requests_in_flight_max: all_max, requests_per_client_max: own_max, .. } = self.limits;
+        // One after the other. Two requests that each took one of the last two places would both be refused.
+        let of_node = Counted::within(&self.in_flight, all_max).ok_or(Overloaded::Node(all_max))?;
+        let of_client = Counted::within(&self.client.in_flight, own_max).ok_or(Overloaded::Client(own_max))?;
+        Ok(InFlight([of_node, of_client]))
     }
 
     /// As [`Self::try_admit`]. A request that is not admitted is refused.
