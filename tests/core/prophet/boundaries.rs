@@ -135,7 +135,8 @@ fn idle_neighbours_are_merged_in_pairs_and_first_boundaries_stay() {
     assert_eq!(cluster.merged(&[1, 2, 3]), ["g", "t"]);
     assert_eq!(cluster.merged(&[1, 2, 3]), [""; 0], "these are under way");
     assert_eq!(cluster.prophet.ask(1, ProphetRequest::MayMerge("m".into())), ProphetReply::Accepted);
-    assert!(matches!(cluster.prophet.ask(1, ProphetRequest::MayMerge("n".into())), ProphetReply::Refused(_)));
+    let inside = cluster.prophet.ask(1, ProphetRequest::MayMerge("n".into()));
+    assert_eq!(inside, ProphetReply::no_boundary(cluster.shards[2].id));
     cluster.set("merge-after", "0s");
     (0..5).for_each(|_| cluster.pass(2));
     assert_eq!(cluster.merged(&[1, 3]), [""; 0]);

@@ -165,7 +165,7 @@ impl Member {
             })),
         ) {
             ProphetReply::Store(orders) => Ok(orders),
-            ProphetReply::Refused(why) => Err(why),
+            ProphetReply::Refused(why) | ProphetReply::RefusedFor(_, why) => Err(why),
             other => panic!("{other:?}"),
         }
     }
