@@ -3,12 +3,12 @@
 
 use std::mem::take;
 
-use super::sentences::{DISK_FULL, MEMBER_REMOVED, NEW_FOLDER, NO_BOUNDARY, STORE_REMOVED};
+use super::sentences::{DISK_FULL, MEMBER_REMOVED, NEW_FOLDER, NO_BOUNDARY, STORE_REMOVED, is_value_lost};
 use crate::{
     types::ClusterVersion,
     wire::{
-        Body, BusyKey, DataReply, JoinReply, OperatorEnd, ProphetRefusal, ProphetReply, Refusal, RefusalCause as Cause,
-        Response, StaleNumber,
+        Body, BusyKey, CutReply, DataReply, JoinReply, OperatorEnd, ProphetRefusal, ProphetReply, Refusal,
+        RefusalCause as Cause, Response, StaleNumber,
     },
 };
 
@@ -57,6 +57,7 @@ fn drop_causes(response: &mut Response) {
             recent.iter_mut().for_each(|operator| operator.end = None);
         }
         Response::Join(JoinReply::Removed(text)) => *response = Response::Join(JoinReply::Refused(take(text))),
+        Response::Cut(CutReply::Lost(text)) => *response = Response::Cut(CutReply::Later(take(text))),
         Response::Checkup(checkup) => checkup.new_folders.clear(),
         _ => {}
     }
@@ -83,6 +84,9 @@ fn recover_causes(response: &mut Response) {
         }
         Response::Join(JoinReply::Refused(text)) if text == MEMBER_REMOVED => {
             *response = Response::Join(JoinReply::Removed(take(text)));
+        }
+        Response::Cut(CutReply::Later(text)) if is_value_lost(text) => {
+            *response = Response::Cut(CutReply::Lost(take(text)));
         }
         Response::Checkup(checkup) if checkup.new_folders.is_empty() => {
             let replaced = checkup.unreachable.iter().filter(|(_, why)| why.ends_with(NEW_FOLDER));

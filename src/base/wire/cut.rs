@@ -104,6 +104,8 @@ pub enum CutReply {
     Later(String),
     /// The store does not have this cut, or not these keys in it.
     Over,
+    /// The page needs a value that no replica can read. Since [`crate::types::ClusterVersion::CAUSES`].
+    Lost(String),
 }
 
 /// Rows of one piece.

@@ -79,10 +79,9 @@ impl From<RequestError> for Trouble {
 
 /// The JSON of `answer`, if it has succeeded.
 pub(super) fn accepted<T: DeserializeOwned>(answer: &Answer) -> Result<T, Trouble> {
-    let is_lost = |why: &str| match Refused::of(answer).and_then(|refused| refused.code) {
-        Some(code) => code == <&str>::from(ErrorCode::ValueLost),
-        None => sentences::is_value_lost(why),
-    };
+    // An older node says so only in words.
+    let code = || Refused::of(answer).and_then(|refused| refused.code);
+    let is_lost = |why: &str| code().as_deref() == Some(ErrorCode::ValueLost.into()) || sentences::is_value_lost(why);
     parse(answer).map_err(|why| match answer.status {
         401 | 403 => Trouble::Denied(why),
         _ if is_lost(&why) => Trouble::Lost(why),

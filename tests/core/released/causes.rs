@@ -5,8 +5,8 @@ use matrixkv::{
     released::sentences::{code_by_words, damage_line, is_value_lost, parse_damage_line},
     types::{CallId, ClusterVersion, ShardId, StoreId},
     wire::{
-        Body, BusyKey, Checkup, DataReply, Goodbye, JoinReply, OperatorEnd, OperatorInfo, ProblemCode, ProphetRefusal,
-        ProphetReply, Refusal, RefusalCause, Response, StaleNumber, decode, encode,
+        Body, BusyKey, Checkup, CutReply, DataReply, Goodbye, JoinReply, OperatorEnd, OperatorInfo, ProblemCode,
+        ProphetRefusal, ProphetReply, Refusal, RefusalCause, Response, StaleNumber, decode, encode,
     },
 };
 
@@ -78,6 +78,9 @@ fn older_nodes_send_and_get_the_other_sentences_of_release_0_1_6() {
             encode(&Response::Prophet(ProphetReply::Refused(text.into())))
         );
     }
+    let text = "the value of the key \"k\" is damaged on all its replicas; overwrite it";
+    let [lost, later] = [CutReply::Lost, CutReply::Later].map(|reply| Response::Cut(reply(text.into())));
+    assert_eq!(travels(&lost, 16), encode(&later));
     let text = "this member was removed from Prophet; with an empty data folder it can join again";
     assert_eq!(
         travels(&Response::Join(JoinReply::removed()), 16),

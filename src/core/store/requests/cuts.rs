@@ -31,7 +31,7 @@ use crate::{
         pinned_view::PinnedView,
     },
     types::{Fact, Instant, KeyRange, ShardId},
-    wire::{CutId, CutReply, CutStep, ShardOrder},
+    wire::{CutId, CutReply, CutStep, RefusalCause, ShardOrder},
 };
 
 /// A cut ends if it is not asked for during this time.
@@ -354,7 +354,10 @@ impl Cuts {
                 damage = Some((shard, why));
                 CutReply::Over
             }
-            Ok(Err(EngineError::DamagedValue(key))) => CutReply::Later(known.refusal(&key).to_string()),
+            Ok(Err(EngineError::DamagedValue(key))) => match known.refusal(&key) {
+                refusal if refusal.cause == RefusalCause::Lost => CutReply::Lost(refusal.to_string()),
+                refusal => CutReply::Later(refusal.to_string()),
+            },
             Ok(reply) => reply?,
         };
         Ok(Served { reply: Send::Cut { ticket, reply }, bytes, damage })

@@ -203,6 +203,7 @@ impl<E: Env> CutCoordinator<E> {
         match self.step_store(&address, cut, step, self.router.deadline()).await {
             None => Err(Error::new(Cause::Unavailable, "the store that has this part of the cut does not answer")),
             Some(CutReply::Later(why)) => Err(Error::new(Cause::Unavailable, why)),
+            Some(CutReply::Lost(why)) => Err(Error::new(Cause::ValueLost, why)),
             Some(CutReply::Over) => Err(over()),
             Some(reply) => Ok(reply),
         }

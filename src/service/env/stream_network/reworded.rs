@@ -4,7 +4,7 @@
 use crate::{
     buggify::buggify,
     env::Env,
-    wire::{Body, DataReply, JoinReply, ProphetReply, Response},
+    wire::{Body, CutReply, DataReply, JoinReply, ProphetReply, Response},
 };
 
 /// Scrambles the texts in `body` if the site strikes.
@@ -20,6 +20,7 @@ fn texts(body: &mut Body) -> Vec<&mut String> {
         Response::Prophet(
             ProphetReply::Refused(text) | ProphetReply::RefusedFor(_, text) | ProphetReply::Later(text),
         )
+        | Response::Cut(CutReply::Later(text) | CutReply::Lost(text))
         | Response::Join(JoinReply::Refused(text) | JoinReply::Removed(text) | JoinReply::Later(text)) => vec![text],
         Response::Prophet(ProphetReply::Operators { recent, .. }) => {
             recent.iter_mut().map(|operator| &mut operator.outcome).collect()
