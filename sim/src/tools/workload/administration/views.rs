@@ -6,8 +6,9 @@ use std::{collections::BTreeSet, time::Duration};
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use matrixkv::{
     types::{Epoch, PeerRole, ShardId, StoreId},
-    wire::{Health, OperatorInfo},
+    wire::Health,
 };
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::{
@@ -257,12 +258,19 @@ impl Look<'_> {
 
     /// An operator begins only while fewer than the limit of its kind are under way.
     fn operators(&self, view: &Value) -> Judged {
+        #[derive(Deserialize)]
+        struct Operator {
+            kind: String,
+            steps: Vec<String>,
+            done: usize,
+            outcome: String,
+            age_ms: u64,
+        }
         let list =
-            |name: &str| serde_json::from_value::<Vec<OperatorInfo>>(view[name].clone()).map_err(|why| why.to_string());
+            |name: &str| serde_json::from_value::<Vec<Operator>>(view[name].clone()).map_err(|why| why.to_string());
         let (running, recent) = (list("running")?, list("recent")?);
         demand(number(&view["total"])? >= (running.len() + recent.len()) as u64, "the total lacks some")?;
-        let is_running =
-            |operator: &OperatorInfo| operator.outcome.is_empty() && (operator.done as usize) < operator.steps.len();
+        let is_running = |operator: &Operator| operator.outcome.is_empty() && operator.done < operator.steps.len();
         demand(running.iter().all(is_running) && !recent.iter().any(is_running), "an operator is in the wrong list")?;
         let model = self.world.model();
         LIMITS.iter().try_for_each(|(kind, limit)| {
