@@ -1,13 +1,16 @@
 //! A store has the address of another one on its disk before they share a shard. Otherwise a copy of its folder could
-//! not ask that store whether it is old.
+//! not ask that store whether it is old. It stops asking at an address that the store has left.
 
 use matrixkv::{planted::Bug, types::Fact};
 use matrixkv_sim::{
+    knobs::Knobs,
+    plan::Plan,
     plan_file::PlanFile,
     run::{Options, Verdict, run},
+    workload::Copies,
 };
 
-use crate::support::secs;
+use crate::support::{at_least, must_hold, secs};
 
 /// node1 leads the shard when node3 joins. Prophet orders a replica there, and dies before node1 has the address.
 const PLAN: &str = r#"
@@ -101,4 +104,14 @@ fn an_address_that_arrives_during_a_write_does_not_count_as_saved() {
         let report = run(Options::of_plan(knobs, plan));
         assert_eq!(report.verdict(), Verdict::Passed, "{report}");
     }
+}
+
+/// A copy ends its allow-list a minute after it has heard all nodes. It must not call their originals after that either.
+#[test]
+#[ignore = "long: run by `.ci/run`"]
+fn a_drill_that_lasts_for_minutes_calls_no_original() {
+    let mut knobs = Knobs { clients: 1, keys: 1, shards: 1, think_max: secs(5), ..Knobs::usual() };
+    knobs.starts = vec![secs(0); knobs.nodes];
+    knobs.set(Copies { has_drill: true, ..Copies::default() });
+    at_least(&must_hold(knobs, Plan { heal_at: secs(110), ..Plan::empty(secs(111)) }), "drills", 1);
 }

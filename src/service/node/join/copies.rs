@@ -96,11 +96,13 @@ pub(in crate::node) async fn ask<E: Env>(context: Arc<Context<E>>, peers: Peers,
 /// Addresses of stores that were not asked yet.
 fn others<E: Env>(context: &Context<E>, asked: &mut BTreeSet<String>) -> Vec<String> {
     let address_book = context.address_book();
+    let own = &context.config.addr_advertise_client;
+    asked.retain(|address| address == own || address_book.nodes_at(Channel::Client, address).next().is_some());
     let stores = address_book.stores.values().filter(|store| !store.state.is_gone());
     stores.map(|store| &store.client_address).filter(|address| asked.insert((*address).clone())).cloned().collect()
 }
 
-/// Asks the node at `address` until it answers. `first_try` hears of the first answer or failure.
+/// Asks the node at `address` until it answers, or has moved. `first_try` hears of the first answer or failure.
 async fn ask_one<E: Env>(
     context: Arc<Context<E>>,
     peers: Peers,
@@ -128,5 +130,9 @@ async fn ask_one<E: Env>(
             }
         }
         env.sleep(env.rng().jitter(backoff.next_delay())).await;
+        // If this node is a copy, the store's original runs at that address, and the allow-list will end.
+        if context.address_book().nodes_at(Channel::Client, &address).next().is_none() {
+            return;
+        }
     }
 }
