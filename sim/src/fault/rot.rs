@@ -4,7 +4,7 @@ use std::{ops::Range, time::Duration};
 
 use matrixkv::{
     engine::Table,
-    types::{ClusterVersion, Rng},
+    types::{ClusterVersion, KeyRange, Rng},
 };
 use serde::{Deserialize, Serialize};
 
@@ -27,7 +27,8 @@ const IN_HEAD: f64 = 0.1;
 const HEAD_BYTES: usize = 9;
 
 /// Each key has one node on which its values are damaged, again and again. So each value keeps a sound copy, as long as
-/// every shard has three replicas and no folder is lost.
+/// every shard has three replicas and no folder is lost. A replica whose peers all stay behind is spared: they may be
+/// stalled at damage of their own, and then it has the only copy of each new value.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BitRot {
@@ -67,11 +68,16 @@ impl FaultType for BitRot {
         let (nodes, until) = (world.knobs().nodes, world.now() + self.lasts);
         let mut rng = seeded_rng(world.knobs().seed ^ site.number as u64, "bit-rot");
         let mut injected = Injected::Skipped;
+        let mut were_alone = Vec::new();
         while world.now() < until {
+            let mut spared = replicas_alone(world);
+            let before = std::mem::replace(&mut were_alone, spared.clone());
+            spared.retain(|replica| before.contains(replica));
             for node in 0..nodes {
                 let content = world.disk(node).content(VALUES).unwrap_or_default();
                 let mut own = records(&content);
                 own.retain(|record| record.key.iter().map(|byte| usize::from(*byte)).sum::<usize>() % nodes == node);
+                own.retain(|record| !spared.iter().any(|(home, range)| *home == node && range.contains(record.key)));
                 let chance = VALUES_MAX as f64 / own.len().max(VALUES_MAX) as f64;
                 for Record { head, value, .. } in own {
                     if !rng.chance(chance) {
@@ -87,6 +93,16 @@ impl FaultType for BitRot {
         }
         injected
     }
+}
+
+/// The node and the range of each replica that alone has all changes of its shard.
+fn replicas_alone(world: &World) -> Vec<(usize, KeyRange)> {
+    let model = world.model();
+    let alone = model.shards.iter().filter_map(|shard| {
+        let mut current = (0..world.knobs().nodes).filter(|node| model.progress.has_all(*node, shard.id));
+        current.next().filter(|_| current.next().is_none()).map(|node| (node, shard.range.clone()))
+    });
+    alone.collect()
 }
 
 /// A user's row in the file of long values.
