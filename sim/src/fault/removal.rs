@@ -16,7 +16,10 @@ use super::{
 };
 use crate::{
     check::register::Fate,
-    cluster::{Cluster, call::Call},
+    cluster::{
+        Cluster,
+        call::{Call, elements},
+    },
     env::KillKind,
     knobs::Knobs,
     span,
@@ -239,7 +242,13 @@ impl Procedure {
     async fn remove_member(&mut self, node: usize, member: u64) {
         // An earlier request without an answer may have removed it.
         let call = command("remove-member", "member", member);
-        self.insist(&call, |called| called.status() == Some(200) || called.text().contains("has no member")).await;
+        while self.send(&call).await.status() != Some(200) {
+            let view = self.watch("/prophet", |_| true).await;
+            if elements(&view["members"]).iter().all(|view| view["id"] != member) {
+                break;
+            }
+            self.wait(format!("cannot remove the member {member}")).await;
+        }
         self.world.intend(|intents| intents.members.remove(&node));
         self.world.record().count("members removed", 1);
     }
