@@ -23,7 +23,8 @@ impl Body {
         }
     }
 
-    /// Finds the causes in the sentences of a message from a node that does not know of [`ClusterVersion::CAUSES`].
+    /// Finds the causes in the sentences of a message from a node that does not know of [`ClusterVersion::CAUSES`]. Nodes
+    /// hear of that version at different times, so each message passes here. No text of a user can match.
     #[inline]
     pub fn recover_causes(&mut self) {
         if let Body::Response { response, .. } = self {

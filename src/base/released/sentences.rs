@@ -134,9 +134,10 @@ impl OperatorEnd {
     }
 }
 
-/// Whether the error of an HTTP answer without a code is for a lost value. Nodes before 0.1.5 send no codes.
+/// Whether an error is for a lost value. Nodes before 0.1.7 have no code for that in a cut, and those before 0.1.5 none
+/// at all. The quoted key may have any words, so only those after it count.
 pub fn is_value_lost(error: &str) -> bool {
-    error.contains(VALUE_LOST)
+    error.rsplit_once('"').is_some_and(|(_, rest)| rest.contains(VALUE_LOST))
 }
 
 /// The code of a problem that has come without one. Only those on which `ctl` branches are recognized.

@@ -33,8 +33,8 @@ pub struct Operator {
     /// How it has ended, in words; empty while it runs.
     pub outcome: String,
     /// How it has ended: `done`, `overtaken` by another change of the members, `replaced` by another operator, or
-    /// `cancelled`. It is empty while the operator runs, and nodes before 0.1.7 send none.
-    #[serde(default)]
+    /// `cancelled`. It is absent while the operator runs, and nodes before 0.1.7 send none.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
     pub end: String,
     /// Milliseconds since it began or ended.
     pub age_ms: u64,

@@ -122,6 +122,7 @@ fn from_version_17_a_cause_arrives_with_any_text() {
 #[test]
 fn the_sentences_of_older_answers_and_files_are_read() {
     assert!(is_value_lost(r#"the value of the key "a" is damaged on all its replicas; overwrite"#));
+    assert!(!is_value_lost(r#"the value of the key "is damaged on all its replicas" is damaged on this disk"#));
     let few = "1 of 1 shards have fewer than 3 replicas in service";
     assert_eq!(code_by_words(few, ""), ProblemCode::FewReplicas);
     assert_eq!(code_by_words(&format!("{few}: missing are those on node1"), ""), ProblemCode::Other);
