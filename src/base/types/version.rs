@@ -121,6 +121,9 @@ impl ClusterVersion {
     /// or a field, not only in a sentence.
     pub const CAUSES: ClusterVersion = ClusterVersion(17);
 
+    /// A node says that its store stands still: `wire::Response::Stalled`.
+    pub const STALLS: ClusterVersion = ClusterVersion(17);
+
     /// The newest version that this build knows.
     pub const BUILD: ClusterVersion = ClusterVersion::REMNANTS;
 }

@@ -373,4 +373,7 @@ pub enum Response {
     Restore(RestoreAnswer),
     /// To [`Request::KnowsPolicy`].
     KnowsPolicy(bool),
+    /// To [`Request::Ping`]: the node runs, but its store has stood still for an election timeout, as on a hung disk.
+    /// Since [`crate::types::ClusterVersion::STALLS`].
+    Stalled,
 }

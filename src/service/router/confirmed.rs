@@ -82,7 +82,7 @@ impl<E: Env> Router<E> {
         let mut state = lock(&self.state);
         let route = state.cache.share_before(op.key())?.clone();
         let as_of = state.confirmations.of(&route).filter(|began| *began > recency.required)?;
-        let peer = self.own_voter(&state, &route, op).filter(|_| now >= state.own_late_until)?;
+        let peer = self.own_voter(&state, &route, op, now).filter(|own| state.late_store(now) != Some(own.store))?;
         let refreshed = &mut state.confirmations.0.get_mut(&route.shard.id)?.refreshed;
         let is_due = *refreshed <= recency.wanted && *refreshed < now;
         if is_due {

@@ -24,8 +24,8 @@ use crate::{
 /// The tries of a read that wait at once. A further one is given up when it is late.
 const BESIDE_MAX: u8 = 3;
 
-/// After another store has overtaken this node's own, as beside a hung disk, reads go elsewhere for so long.
-const OWN_STORE_PAUSE: Duration = Duration::from_secs(5);
+/// After a store was overtaken, as when its disk hangs, the reads of all shards go elsewhere for so long.
+const LATE_STORE_PAUSE: Duration = Duration::from_secs(5);
 
 /// A try under way.
 pub(super) struct Try<'a> {
@@ -48,15 +48,29 @@ impl Tries {
 }
 
 impl State {
-    /// A voter on another store, if this node's own is late with reads. That store may still name itself as the leader.
+    /// The store that was overtaken lately.
     #[inline]
-    pub(super) fn other_reader(&mut self, route: &ShardRoute, op: &Op, tries: &Tries, now: Instant) -> Option<Peer> {
-        let is_late = tries.waits_here || now < self.own_late_until;
-        // Followers refuse some reads, such as that of a locked key, so this store gets every third try.
-        if !is_late || !op.may_follower_answer() || tries.count % 3 == 2 {
+    pub(super) fn late_store(&self, now: Instant) -> Option<StoreId> {
+        self.overtaken.filter(|(_, until)| now < *until).map(|(store, _)| store)
+    }
+
+    /// A voter on another store, if that of the `usual` one is late with reads. That store may still lead: while it has
+    /// nothing to write, only its reads of cold rows wait for a hung disk.
+    #[inline]
+    pub(super) fn other_reader(
+        &mut self,
+        route: &ShardRoute,
+        usual: Option<Peer>,
+        op: &Op,
+        tries: &Tries,
+        now: Instant,
+    ) -> Option<Peer> {
+        let late = tries.waits_at.or(self.late_store(now))?;
+        let is_other = |peer: &Peer| peer.store != late;
+        // Followers refuse some reads, such as that of a locked key, so the late store gets every third try.
+        if usual.as_ref().is_some_and(is_other) || !op.may_follower_answer() || tries.count % 3 == 2 {
             return None;
         }
-        let is_other = |peer: &Peer| peer.store != self.store;
         let others = Vec::from_iter(route.shard.voters().copied().filter(is_other));
         route.leader.filter(is_other).or_else(|| self.rotation.next(&others, 0, now))
     }
@@ -89,28 +103,25 @@ impl<E: Env> Router<E> {
                 if is_lone {
                     self.refresh();
                 }
-                let is_own = store == self.store();
-                let mut beside = Tries { waits_here: tries.waits_here || is_own, ..tries.beside(why) };
+                let mut beside = Tries { waits_at: tries.waits_at.or(Some(store)), ..tries.beside(why) };
                 let outcome = self.try_until_done(op, until, Duration::MAX, &mut beside).await;
-                if is_own && outcome.is_ok() && beside.store != store {
-                    lock(&self.state).own_late_until = self.env.now() + OWN_STORE_PAUSE;
+                if outcome.is_ok() && beside.store != store {
+                    lock(&self.state).overtaken = Some((store, self.env.now() + LATE_STORE_PAUSE));
                 }
                 Some(Next::Beside(outcome))
             };
             let by_successor = async {
-                // An old leader that lives still answers, and only it can tell the outcome of a plain write.
-                while !successor::can_answer(op) && !self.is_silent(store) {
+                // An old leader that works still answers, and only it can tell the outcome of a plain write.
+                while !successor::can_answer(op) && !self.is_unresponsive(store) {
                     self.env.sleep(INTERVAL).await;
                 }
                 self.await_successor(op.key(), store).await;
                 probe!(Routing, !successor::can_answer(op), "a request leaves a silent leader that was replaced");
             };
-            // The pages of an export are only on the store with its view.
-            if op.holder().is_some() {
-                return by_time.await;
-            }
             match select(pin!(by_time), pin!(by_successor)).await {
                 Either::Left((beside, _)) => beside,
+                // The pages of an export are only on the store with its view, so its caller must begin the shard again.
+                Either::Right(_) if op.holder().is_some() => Some(Next::Failed(self.no_answer(route, store))),
                 Either::Right(_) => None,
             }
         })

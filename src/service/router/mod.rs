@@ -127,8 +127,8 @@ struct State {
     are_others_silent: bool,
     /// Shards whose follower on this node could not answer a read: until then their leaders are asked.
     followers_behind: BTreeMap<ShardId, Instant>,
-    /// Until then reads go to other stores first, since this node's own has left one unanswered.
-    own_late_until: Instant,
+    /// The last store that another one has overtaken with a read, and the time until which reads go elsewhere first.
+    overtaken: Option<(StoreId, Instant)>,
     rotation: Rotation,
     answers: Answers,
     confirmations: Confirmations,
@@ -421,10 +421,14 @@ impl<E: Env> Router<E> {
             self.refresh();
             return Next::Later(unavailable("no route to the key's shard is known"));
         };
-        let must_ping = heard == Heard::LongAgo && !op.is_read();
-        let left = if must_ping { Box::pin(self.ping(op.key(), peer.store, &address, left)).await } else { Some(left) };
+        let left =
+            if heard.needs_ping(op) { Box::pin(self.ping(op, peer.store, &address, left)).await } else { Some(left) };
         let next = match left {
             Some(left) => self.try_peer(op, &route, peer, &address, tries, left).await,
+            // A scan meets this store in one shard after the other, so a pause for each would add up.
+            None if heard == Heard::Unresponsive && tries.count == 0 => {
+                return Next::Again(self.no_answer(&route, peer.store));
+            }
             None => Next::Later(self.no_answer(&route, peer.store)),
         };
         if heard != Heard::JustNow && matches!(next, Next::Done(_) | Next::Again(_)) {
@@ -603,10 +607,11 @@ impl<E: Env> Router<E> {
     }
 
     /// The replica on this node, if it can answer this read: that saves the way to the leader and back.
-    fn own_voter(&self, state: &State, route: &ShardRoute, op: &Op) -> Option<Peer> {
+    fn own_voter(&self, state: &State, route: &ShardRoute, op: &Op, now: Instant) -> Option<Peer> {
         let peer = route.shard.peer_on(state.store).filter(|peer| peer.role == PeerRole::Voter).copied();
-        let is_behind = || state.followers_behind.get(&route.shard.id).is_some_and(|until| *until > self.env.now());
-        peer.filter(|_| op.may_follower_answer() && self.knows(ClusterVersion::FOLLOWER_READS) && !is_behind())
+        let is_behind = || state.followers_behind.get(&route.shard.id).is_some_and(|until| *until > now);
+        let can_answer = || self.knows(ClusterVersion::FOLLOWER_READS) && !is_behind() && !self.is_stalled(now);
+        peer.filter(|_| op.may_follower_answer() && can_answer())
     }
 
     /// The route, replica and address to try. That is the replica on this node if it can answer, then the leader if it
@@ -623,12 +628,15 @@ impl<E: Env> Router<E> {
             let former = Peer { replica: ReplicaId::NONE, store, role: PeerRole::Learner };
             route.shard.peer_on(store).copied().or((tries.count < FORMER_HOLDER_TRIES).then_some(former))
         });
-        let elsewhere = holder.or_else(|| state.other_reader(&route, op, tries, now));
-        let peer = match elsewhere.or_else(|| self.own_voter(&state, &route, op)).or(route.leader) {
+        let usual = self.own_voter(&state, &route, op, now).or(route.leader);
+        let peer = match holder.or_else(|| state.other_reader(&route, usual, op, tries, now)).or(usual) {
             Some(peer) => peer,
             None => state.rotation.next(&route.shard.peers, tries.count, now)?,
         };
-        let heard = state.answers.heard(peer.store, now);
+        let heard = match state.answers.heard(peer.store, now) {
+            Heard::Lately | Heard::LongAgo if self.seems_unresponsive(&state, peer.store, now) => Heard::Unresponsive,
+            heard => heard,
+        };
         drop(state);
         let address = lock(&self.address_book).stores.get(&peer.store)?.client_address.clone();
         Some((route, peer, address, heard))

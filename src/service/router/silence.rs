@@ -1,16 +1,23 @@
 //! Stores that do not answer. A write to a frozen store uses up its deadline and ends with an unknown outcome, whereas
-//! a ping can be given up. So a store that has not answered lately is pinged before it gets a write.
+//! a ping can be given up. So a store that has not answered lately is pinged before it gets a write, and one that is
+//! [unresponsive](super::pings) before it gets any request.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, pin::pin, time::Duration};
 
-use super::{Router, State, successor::SEARCH_AFTER, unavailable};
+use futures_util::future::select;
+
+use super::{
+    CallError, Router, State,
+    successor::{INTERVAL, SEARCH_AFTER},
+    unavailable,
+};
 use crate::{
     env::{Channel, Env, within},
     error::{Cause, Error},
     mutex::lock,
     probe::probe,
     types::{ClusterVersion, Instant, PeerRole, ShardRoute, StoreId},
-    wire::{Forwarded, Op},
+    wire::{Forwarded, Op, Request, Response},
 };
 
 /// An answer is noted only if the last one is older than this, which saves most requests a lock.
@@ -28,6 +35,21 @@ pub(super) enum Heard {
     JustNow,
     Lately,
     LongAgo,
+    /// Pings show it to be silent or stalled.
+    Unresponsive,
+}
+
+impl Heard {
+    /// Whether the store must answer a ping before it gets `op`.
+    #[inline]
+    pub fn needs_ping(self, op: &Op) -> bool {
+        match self {
+            Heard::JustNow | Heard::Lately => false,
+            Heard::LongAgo => !op.is_read(),
+            // No other store has the pages of an export.
+            Heard::Unresponsive => op.holder().is_none(),
+        }
+    }
 }
 
 impl Answers {
@@ -61,21 +83,48 @@ impl State {
 }
 
 impl<E: Env> Router<E> {
-    /// The part of `left` that remains for a write of `key` after a ping; `None` if `store` does not answer at `address`
-    /// before another one leads. A cluster of an older version knows no ping.
-    pub(super) async fn ping(&self, key: &[u8], store: StoreId, address: &str, left: Duration) -> Option<Duration> {
+    /// The part of `left` that remains for `op` after a ping; `None` if `store` is stalled, or does not answer at
+    /// `address` before another one leads. A cluster of an older version knows no ping.
+    pub(super) async fn ping(&self, op: &Op, store: StoreId, address: &str, left: Duration) -> Option<Duration> {
+        if self.rpc.is_own(address) {
+            return (!self.is_stalled(self.env.now())).then_some(left);
+        }
+        if !self.knows(ClusterVersion::REPORTS) {
+            return Some(left);
+        }
         let until = self.env.now() + left;
         let patience = self.rpc.patience(self.read_timeout(left / 2)).min(left / 2);
-        let is_possible = self.knows(ClusterVersion::REPORTS) && !self.rpc.is_own(address);
         // Followers name a frozen leader until they have elected the next one, so this may be the second ping to it.
         let by_successor = async {
-            self.env.sleep(self.rpc.patience(SEARCH_AFTER)).await;
-            self.await_successor(key, store).await;
+            if !self.is_unresponsive(store) {
+                self.env.sleep(self.rpc.patience(SEARCH_AFTER)).await;
+            }
+            self.await_successor(op.key(), store).await;
         };
         let end = async { within(&self.env, patience, by_successor).await.unwrap_or_default() };
-        let answers = !is_possible || self.detours.call_until(address, Forwarded::Ping, patience, end).await.is_ok();
-        probe!(Routing, !answers, "a write is kept from a store that answers no ping");
-        answers.then(|| until.since(self.env.now()))
+        let answer = self.detours.call_until(address, Forwarded::Ping, patience, end).await;
+        probe!(Routing, answer.is_err() && !op.is_read(), "a write is kept from a store that answers no ping");
+        probe!(Routing, answer == Ok(Response::Stalled), "a request is kept from a store that is stalled");
+        (answer == Ok(Response::Pong)).then(|| until.since(self.env.now()))
+    }
+
+    /// Sends `request` once to the store at `address`. It waits for less than `timeout` if that store is unresponsive.
+    pub(crate) async fn call_while_responsive(
+        &self,
+        address: &str,
+        request: Request,
+        timeout: Duration,
+    ) -> Result<Response, CallError> {
+        let until_unresponsive = async {
+            // The pings may be older than the store's return.
+            self.env.sleep(self.rpc.patience(SEARCH_AFTER)).await;
+            while !self.is_unresponsive_at(address) {
+                self.env.sleep(INTERVAL).await;
+            }
+            Err(CallError::Lost)
+        };
+        let call = self.rpc.call(Channel::Client, address, request, timeout);
+        select(pin!(call), pin!(until_unresponsive)).await.factor_first().0
     }
 
     /// `store` did not answer, so the next try goes to another replica. Gives the reason in words.

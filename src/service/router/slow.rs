@@ -33,8 +33,8 @@ pub(super) struct Tries {
     pub origin: Origin,
     /// See [`crate::wire::DataRequest::is_local`].
     pub is_local: bool,
-    /// Whether one of the earlier tries still waits at this node's own store.
-    pub waits_here: bool,
+    /// The store at which the first of the earlier tries still waits.
+    pub waits_at: Option<StoreId>,
     /// The earlier tries that still wait for their answer.
     pub beside: u8,
     /// The time for which the last try has waited for its admission, and its store.
@@ -53,7 +53,7 @@ impl Tries {
             why: None,
             origin,
             is_local: false,
-            waits_here: false,
+            waits_at: None,
             beside: 0,
             queued,
             store,

@@ -1,5 +1,5 @@
-//! Leaves a leader that was replaced while it had a request. A paused leader neither answers nor breaks its
-//! connections, so the request would use up its deadline there, although the new leader could answer it.
+//! Leaves a leader that was replaced while it had a request. A leader that is paused, or whose disk hangs, neither
+//! answers nor breaks its connections. The request would use up its deadline there, although the new leader could answer.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -70,8 +70,8 @@ impl<E: Env> Router<E> {
         let route = {
             let mut state = lock(&self.state);
             let route = state.cache.share_before(key)?.clone();
-            // A replica on this node reports each new leader by itself.
-            let is_needed = route.shard.peer_on(state.store).is_none();
+            // A replica on this node reports each new leader by itself, unless its store is stalled.
+            let is_needed = route.shard.peer_on(state.store).is_none() || self.is_stalled(self.env.now());
             (is_possible && is_needed && state.searches.may_ask(route.shard.id, self.env.now())).then_some(route)?
         };
         let others: Vec<_> = route.shard.peers.iter().filter(|peer| peer.store != old).collect();

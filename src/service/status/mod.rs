@@ -1,6 +1,7 @@
 //! The state of this node. Its tasks report facts here, and ports, probes and `ctl status` read the one [`State`] that
 //! follows from them, so they cannot disagree.
 
+mod last_tick;
 mod rejoin;
 mod upgrade;
 
@@ -14,7 +15,7 @@ use std::{
 
 use tokio::sync::Notify;
 
-pub(crate) use self::rejoin::Rejoined;
+pub(crate) use self::{last_tick::LastTick, rejoin::Rejoined};
 use self::{rejoin::Rejoin, upgrade::Upgrade};
 use crate::{
     health::JOIN_CLUSTERS,
@@ -92,6 +93,7 @@ pub(crate) struct NodeStatus {
     restore: Mutex<Restore>,
     pub rejoin: Rejoin,
     pub upgrade: Upgrade,
+    pub store_tick: LastTick,
 }
 
 impl NodeStatus {

@@ -19,7 +19,7 @@ use futures_util::future::{BoxFuture, join_all};
 use crate::{
     buggify::buggify,
     config::Limits,
-    env::{Backoff, Channel, Env},
+    env::{Backoff, Env},
     error::{Cause, Error},
     mutex::lock,
     planted,
@@ -67,7 +67,7 @@ impl<E: Env> CutCoordinator<E> {
     async fn step_store(&self, address: &str, cut: CutId, step: CutStep, patience: Duration) -> Option<CutReply> {
         buggify!(E, Cuts, "cut-step-refused", return None);
         buggify!(E, Cuts, "cut-step-late");
-        match self.router.rpc().call(Channel::Client, address, Request::Cut(cut, step), patience).await {
+        match self.router.call_while_responsive(address, Request::Cut(cut, step), patience).await {
             Ok(Response::Cut(reply)) => Some(reply),
             _ => None,
         }
@@ -109,8 +109,9 @@ impl<E: Env> CutCoordinator<E> {
             self.router.demand_version(ClusterVersion::TRANSACTIONS)?;
             let deadline = self.router.env().now() + self.router.deadline();
             let (mut backoff, mut pause) = (Backoff::new(RETRY_MIN, RETRY_MAX), self.first_pause());
+            let mut late = Vec::new();
             loop {
-                let why = match self.try_cut(needed, user, is_admin, &mut pause).await {
+                let why = match self.try_cut(needed, user, is_admin, &mut pause, &mut late).await {
                     Ok(cut) => return Ok(cut),
                     Err(why) => why,
                 };
@@ -127,15 +128,19 @@ impl<E: Env> CutCoordinator<E> {
         })
     }
 
-    /// Lengthens `pause` if it was too short.
+    /// Lengthens `pause` if it was too short, and notes the stores that `were_late`.
     async fn try_cut(
         &self,
         needed: &KeyRange,
         user: &str,
         is_admin: bool,
         pause: &mut Duration,
+        were_late: &mut Vec<String>,
     ) -> Result<CutId, String> {
-        let (cut, all) = (CutId::new(self.router.rng().id(), user), self.router.store_addresses());
+        let cut = CutId::new(self.router.rng().id(), user);
+        // The others would pause for as long as such a store is awaited, and then rest many times as long.
+        let is_away = |address: &String| were_late.contains(address) && self.router.is_unresponsive_at(address);
+        let (mut silent, all): (Vec<_>, Vec<_>) = self.router.store_addresses().into_iter().partition(is_away);
         let replies = self.step_stores(&all, cut, CutStep::Pause(*pause, is_admin), *pause * 7 / 10).await;
         if let Some(CutReply::Later(why)) = replies.iter().flatten().find(|reply| matches!(reply, CutReply::Later(_))) {
             self.send_step(all, cut, CutStep::End);
@@ -143,8 +148,9 @@ impl<E: Env> CutCoordinator<E> {
         }
         let (paused, late) = paused_and_late(all, replies);
         // A longer pause would not bring a store back that answers nothing.
-        let silent: Vec<_> = late.iter().filter(|address| self.router.is_silent_at(address)).cloned().collect();
-        let is_short = silent.len() < late.len();
+        let is_short = late.iter().any(|address| !self.router.is_unresponsive_at(address));
+        silent.extend(late.iter().cloned());
+        were_late.clone_from(&silent);
         self.send_step(late, cut, CutStep::End);
         let (pieces, _) = self.gather_pieces(&paused, cut, CutStep::Resume).await;
         buggify!(E, Cuts, "cut-pieces-late", pieces);

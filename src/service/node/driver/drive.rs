@@ -22,6 +22,7 @@ use crate::{
     invariant::invariant,
     metrics::Metrics,
     probe::probe,
+    status::LastTick,
     threshold::{Threshold, threshold},
     types::{DiskFact, Fact, Instant, Steady},
 };
@@ -106,6 +107,8 @@ pub(in crate::node) struct DriverSetup {
     pub tick_interval: Duration,
     /// The watchdog for turns that do not end.
     pub watch: Watch,
+    /// Shows the rest of the node that the driver runs.
+    pub last_tick: LastTick,
     /// The folder with the engine's file.
     pub folder: PathBuf,
     /// `limits.disk-reserve`.
@@ -266,6 +269,7 @@ impl<E: Env, M: Driven, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
         let clock = self.env.now();
         // Missed ticks are skipped: a burst of ticks after a stalled disk would start elections.
         self.next_tick = clock + self.setup.tick_interval;
+        self.setup.last_tick.set(clock);
         // An old view would keep the engine from reusing freed pages.
         self.view = None;
         // The flush may have failed, and there may be no commit that would notice it.
@@ -446,6 +450,7 @@ mod tests {
         let setup = DriverSetup {
             tick_interval: limit,
             watch: Watch::default(),
+            last_tick: LastTick::default(),
             folder: folder.clone(),
             disk_reserve: 0,
             flush: Flusher::new(&folder, "hangs.redb", &crate::config::Config::default().limits),

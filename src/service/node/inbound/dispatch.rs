@@ -298,7 +298,10 @@ impl<E: Env> Dispatcher<E> {
                     });
                 }
             }
-            (Channel::Client | Channel::Prophet, Request::Ping) => {
+            (Channel::Client, Request::Ping) => {
+                self.context.network.reply(&via, Body::Response { call, response: self.context.router.answer_ping() });
+            }
+            (Channel::Prophet, Request::Ping) => {
                 self.context.network.reply(&via, Body::Response { call, response: Response::Pong });
             }
             // Admission has remembered the sender, as for any message that it lets through.
@@ -442,7 +445,7 @@ impl<E: Env> Dispatcher<E> {
                 unreachable!("requests for Prophet go to Prophet's addresses")
             }
             // Another node may ask this one to forward to itself, where a name leads to the wrong node.
-            Request::Ping => drop(reply.send(Response::Pong)),
+            Request::Ping => drop(reply.send(self.context.router.answer_ping())),
             Request::Forward(_) => unreachable!("a node forwards nothing through itself"),
             Request::Etcd(_) | Request::Restore(_) => drop(reply.send(Response::NotForwarded)),
             Request::Inventory => drop(reply.send(self.inventory())),

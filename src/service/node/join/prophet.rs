@@ -97,6 +97,7 @@ impl<E: Env> ProphetTask<E> {
         let setup = DriverSetup {
             tick_interval: self.context.config.raft.tick_interval,
             watch: self.watch.clone(),
+            last_tick: Default::default(),
             folder: self.context.config.dir_data.clone(),
             disk_reserve: self.context.config.limits.disk_reserve,
             flush: Flusher::new(&self.context.config.dir_data, PROPHET_FILE, &self.context.config.limits),

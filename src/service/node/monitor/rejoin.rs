@@ -48,7 +48,8 @@ async fn unreached_by<E: Env>(context: &Context<E>, peers: Vec<&StoreInfo>) -> O
     let pings = peers.into_iter().map(async |peer| {
         let ping = Request::Forward(Box::new(Forward { address: address.into(), patience, request: Forwarded::Ping }));
         let answer = context.router.rpc().call(Channel::Client, &peer.client_address, ping, patience * 2).await;
-        (answer != Ok(Response::Pong)).then(|| format!("{} cannot reach this node at {address}", peer.name))
+        let is_reached = matches!(answer, Ok(Response::Pong | Response::Stalled));
+        (!is_reached).then(|| format!("{} cannot reach this node at {address}", peer.name))
     });
     join_all(pings).await.into_iter().flatten().next()
 }

@@ -105,6 +105,7 @@ pub(in crate::node) async fn run_store<E: Env>(task: StoreTask<E>) -> Result<(),
     let setup = DriverSetup {
         tick_interval: context.config.raft.tick_interval,
         watch: context.watched("the store's disk"),
+        last_tick: context.status().store_tick.clone(),
         folder: context.config.dir_data.clone(),
         disk_reserve: context.config.limits.disk_reserve,
         flush: Flusher::new(&context.config.dir_data, STORE_FILE, &context.config.limits),
