@@ -10,7 +10,7 @@ use serde::Serialize;
 use super::End;
 use crate::{
     api::{
-        cluster::{Prophet, Range, ReplicaRole, Shard, Shards, Stores},
+        cluster::{Prophet, Range, ReplicaRole, Shard, Shards, Stores, Unserved},
         operators::{Explained, Operators},
         settings::Settings,
         status::{CanStop, Status},
@@ -123,18 +123,22 @@ pub(super) fn shards(shards: Shards, names: &Names) -> Shown {
 
 fn table_of(shards: &[Shard], names: &Names) -> String {
     let mut table = table(&["shard", "range", "epoch", "replicas (* leads, + learns, ! is quarantined)"]);
-    for Shard { shard_id, replicas, range, epoch, .. } in shards {
+    for Shard { shard_id, replicas, range, epoch, unserved, .. } in shards {
         let replicas = replicas.iter().map(|replica| {
             let leads = if replica.role == ReplicaRole::Leader { "*" } else { "" };
             let learns = if replica.learner { "+" } else { "" };
             let bad = if replica.quarantined { "!" } else { "" };
             format!("{}{leads}{learns}{bad}", names.of(replica.store_id))
         });
+        let trouble = unserved.map(|why| match why {
+            Unserved::NoMajority => "(no majority)".to_owned(),
+            Unserved::NoLeader => "(no leader)".to_owned(),
+        });
         table.add_row(vec![
             shard_id.to_string(),
             format!("[{}, {})", printable(&range.start), printable(&range.end)),
             format!("{}.{}", epoch.conf_ver, epoch.version),
-            replicas.collect::<Vec<_>>().join("  "),
+            replicas.chain(trouble).collect::<Vec<_>>().join("  "),
         ]);
     }
     table.to_string()

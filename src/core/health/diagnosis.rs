@@ -6,13 +6,13 @@ use std::{
 };
 
 use super::{
-    Answer, Contact, Leader, MemberAnswer, Observed, ObservedStore, RollCall, ShardCounts, list, shards::Seen,
+    Answer, Contact, Leader, MemberAnswer, Observed, ObservedStore, RollCall, ShardCounts, Unserved, list, shards::Seen,
 };
 use crate::{
     config::ClusterSettings,
     planted,
     released::sentences::code_by_words,
-    types::{KeyRange, ShardId, StoreId, brief},
+    types::{KeyRange, ShardId, ShardRoute, StoreId, brief},
     wire::{DiskReport, Health, HotKey, Leaderless, LongLock, Note, Problem, ProblemCode, Severity, StoreInfo},
 };
 
@@ -181,8 +181,25 @@ impl Diagnosis {
 
     /// The shards that have no leader, or no majority.
     pub fn unserved_shards(&self) -> BTreeSet<ShardId> {
-        let is_unserved = |seen: &&Seen| !seen.has_leader || 2 * seen.lost.len() >= seen.shard.voters().count();
-        self.shards.values().filter(is_unserved).map(|seen| seen.shard.id).collect()
+        self.shards.values().filter(|seen| seen.why_unserved().is_some()).map(|seen| seen.shard.id).collect()
+    }
+
+    /// The reason why `shard` cannot serve, if it cannot.
+    pub fn why_unserved(&self, shard: ShardId) -> Option<Unserved> {
+        self.shards.get(&shard)?.why_unserved()
+    }
+
+    /// Corrects the leader of a route that Prophet has named, or that a node remembers without it. Neither hears of the
+    /// end of a leadership, but only of the next one.
+    pub fn correct_leader(&self, route: &mut ShardRoute) {
+        let Some(seen) = self.shards.get(&route.shard.id) else { return };
+        let is_stale =
+            self.call.prophet_cause.is_some() || route.leader.is_some_and(|leader| !self.call.answers(leader.store));
+        if seen.why_unserved().is_some() {
+            route.leader = None;
+        } else if let Some((leader, term)) = seen.leader.filter(|_| is_stale) {
+            (route.leader, route.term) = (Some(leader), term);
+        }
     }
 
     /// The name and the HTTP address of each node that has answered, except the one with the store `own`.

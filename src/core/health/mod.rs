@@ -2,7 +2,7 @@
 //! it, and what they must do.
 //!
 //! The node that is asked calls all others ([`RollCall`]), since heartbeats are too old to say that a node may stop.
-//! `ctl status`, `ctl settled`, the console and the metrics all show that diagnosis.
+//! `ctl status`, `ctl settled`, the list of shards, the console and the metrics all show that diagnosis.
 
 mod diagnosis;
 mod disks;
@@ -29,6 +29,7 @@ pub use self::{
     diagnosis::Diagnosis,
     outage_log::OutageLog,
     roll_call::{Answer, MemberAnswer, RollCall},
+    shards::Unserved,
 };
 
 /// A list names at most this many nodes.

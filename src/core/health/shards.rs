@@ -13,10 +13,21 @@ use crate::{
     wire::ShardHeartbeat,
 };
 
+/// The reason why a shard cannot serve.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Unserved {
+    /// Half of its voters or more are lost.
+    NoMajority,
+    /// Most of its voters run, and none of them leads.
+    NoLeader,
+}
+
 /// A shard at one look.
 pub(super) struct Seen {
     pub shard: Shard,
     pub has_leader: bool,
+    /// Its leader with that leader's term, if that has answered.
+    pub leader: Option<(Peer, u64)>,
     /// The stores of the voters that are not known to be in service.
     pub missing: Vec<StoreId>,
     /// Those of them whose replica is quarantined, or that no node hears.
@@ -26,6 +37,14 @@ pub(super) struct Seen {
 }
 
 impl Seen {
+    pub fn why_unserved(&self) -> Option<Unserved> {
+        if 2 * self.lost.len() >= self.shard.voters().count() {
+            Some(Unserved::NoMajority)
+        } else {
+            (!self.has_leader).then_some(Unserved::NoLeader)
+        }
+    }
+
     /// Whether most voters are in service without `stores`. If it loses one, the others must be connected too.
     pub fn can_spare(&self, stores: &[StoreId], call: &RollCall) -> bool {
         let others = || self.shard.voters().map(|peer| peer.store).filter(|store| !stores.contains(store));
@@ -108,6 +127,7 @@ impl RollCall {
         Seen {
             shard: shard.clone(),
             has_leader,
+            leader: leader.and_then(|heartbeat| Some((heartbeat.route.leader?, heartbeat.route.term))),
             missing: missing.map(|peer| peer.store).collect(),
             lost: shard.voters().filter(|peer| is_lost(peer)).map(|peer| peer.store).collect(),
             size: leader.map(|heartbeat| heartbeat.size),
@@ -143,7 +163,7 @@ mod tests {
         let peers = (1..4).map(|id| peer(id, PeerRole::Voter)).chain(learners).collect();
         let shard = Shard { id: ShardId(9), range: KeyRange::all(), epoch: Epoch::default(), peers };
         let missing = missing.iter().copied().map(StoreId).collect();
-        Seen { shard, has_leader: true, size: None, missing, lost: Vec::new() }
+        Seen { shard, has_leader: true, leader: None, size: None, missing, lost: Vec::new() }
     }
 
     fn call() -> RollCall {

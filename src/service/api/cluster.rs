@@ -43,6 +43,21 @@ pub struct Shard {
     pub epoch: Epoch,
     /// The raft term of its last known leader.
     pub term: u64,
+    /// The reason why it cannot serve, as `/status` counts it; no replica is shown as its leader then. It is absent for a
+    /// shard that serves, and with `local=true`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unserved: Option<Unserved>,
+}
+
+/// The reason why a shard cannot serve.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case")]
+pub enum Unserved {
+    /// Half of its voters or more are silent or quarantined.
+    NoMajority,
+    /// Most of its voters run, and have not elected a leader.
+    NoLeader,
 }
 
 /// A copy of a shard on one store.

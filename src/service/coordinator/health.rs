@@ -10,8 +10,8 @@ use crate::{
     env::{Channel, Env, LinkFailure, within},
     health::{Answer, Diagnosis, Leader, MemberAnswer, RollCall},
     metrics::telemetry::Telemetry,
-    router::{AddressBook, Router},
-    types::{ClusterVersion, ReplicaId, ShardRoute, StoreId},
+    router::{AddressBook, ClusterStatus, Router},
+    types::{ClusterVersion, Instant, ReplicaId, ShardRoute, StoreId},
     wire::{
         DiskRequest, Health, HotKey, LongLock, MemberInfo, Oversight, ProphetReply, ProphetRequest, Request, Response,
         SlowStore, StoreInfo, Top, Traffic,
@@ -58,17 +58,52 @@ impl<E: Env> HealthChecker<E> {
             diagnosis.hot_keys = hot_keys;
             diagnosis.last_backup = last_backup;
             diagnosis.add_long_locks(long_locks);
-            for pause in LOOK_AGAIN {
-                let stores = diagnosis.to_ask_again();
-                if stores.is_empty() || self.router.env().now().since(began) + pause > PROPHET_PATIENCE {
-                    break;
-                }
-                self.router.env().sleep(pause).await;
-                diagnosis.look_again(self.call_stores(stores).await);
-            }
+            self.look_again(&mut diagnosis, began, |_| true).await;
             by_heartbeats.into_iter().for_each(|health| diagnosis.add_heartbeats(health));
             diagnosis
         })
+    }
+
+    /// The part of a diagnosis that says which shards of `cluster` serve. Only the stores are asked for it, so its other
+    /// findings mean nothing.
+    pub fn diagnose_shards<'a>(&'a self, cluster: &'a ClusterStatus) -> BoxFuture<'a, Diagnosis> {
+        Box::pin(async move {
+            let began = self.router.env().now();
+            // No store answers a node that is not registered.
+            let (routes, stores) = match cluster.store.is_none() {
+                true => Default::default(),
+                false => (cluster.routes.clone(), self.stores_to_call(cluster.stores.clone())),
+            };
+            let stores = self.call_stores(stores).await;
+            let call = RollCall {
+                leader: Leader::Waits,
+                prophet_cause: (!cluster.fresh).then(|| "no member answers".into()),
+                settings: None,
+                stores: stores.into_iter().map(|(info, answer)| (info.id, (info, answer))).collect(),
+                members: Vec::new(),
+                routes,
+                unreachable: Vec::new(),
+                new_folders: Vec::new(),
+                disks: BTreeMap::new(),
+                slow: Vec::new(),
+            };
+            let mut diagnosis = call.diagnose();
+            self.look_again(&mut diagnosis, began, |diagnosis| !diagnosis.unserved_shards().is_empty()).await;
+            diagnosis
+        })
+    }
+
+    /// Asks the stores again while the `diagnosis` has trouble that may pass, and that `matters`.
+    async fn look_again(&self, diagnosis: &mut Diagnosis, began: Instant, matters: fn(&Diagnosis) -> bool) {
+        for pause in LOOK_AGAIN {
+            let stores = diagnosis.to_ask_again();
+            let is_late = self.router.env().now().since(began) + pause > PROPHET_PATIENCE;
+            if stores.is_empty() || is_late || !matters(diagnosis) {
+                break;
+            }
+            self.router.env().sleep(pause).await;
+            diagnosis.look_again(self.call_stores(stores).await);
+        }
     }
 
     /// The counts of requests of each store that is in use; `None` for one that does not answer. In a cluster with
@@ -234,7 +269,7 @@ impl<E: Env> HealthChecker<E> {
     /// Calls the nodes that Prophet has named, or those that this node remembers.
     async fn call_all(&self, oversight: Result<Oversight, String>) -> RollCall {
         let prophet_cause = oversight.as_ref().err().cloned();
-        let Roster { leader, settings, routes, mut stores, members, silent } = match oversight {
+        let Roster { leader, settings, routes, stores, members, silent } = match oversight {
             Ok(oversight) => Roster::from_prophet(oversight),
             Err(_) => {
                 let known = self.router.address_book().clone();
@@ -242,11 +277,7 @@ impl<E: Env> HealthChecker<E> {
                 Roster::remembered(known, self.router.known().0, silence)
             }
         };
-        stores.retain(|store| !store.state.is_gone());
-        // A node that has moved is listed at its old address until Prophet has its heartbeat.
-        if let Some(own) = stores.iter_mut().find(|store| store.id == self.router.store()) {
-            own.client_address = self.router.rpc().own_address().into();
-        }
+        let stores = self.stores_to_call(stores);
         let members = join_all(members.into_iter().filter(|member| member.voter).map(async |member| {
             let silence = silent.iter().find(|(id, _)| *id == member.id).map(|(_, silence)| *silence);
             let answer = self.call_member(&member, silence.is_some()).await;
@@ -263,14 +294,23 @@ impl<E: Env> HealthChecker<E> {
         RollCall { leader, prophet_cause, settings, stores, members, routes, unreachable, new_folders, disks, slow }
     }
 
+    /// Those of `stores` that are in use.
+    fn stores_to_call(&self, mut stores: Vec<StoreInfo>) -> Vec<StoreInfo> {
+        stores.retain(|store| !store.state.is_gone());
+        // A node that has moved is listed at its old address until Prophet has its heartbeat.
+        if let Some(own) = stores.iter_mut().find(|store| store.id == self.router.store()) {
+            own.client_address = self.router.rpc().own_address().into();
+        }
+        stores
+    }
+
     async fn call_stores(&self, stores: Vec<StoreInfo>) -> Vec<(StoreInfo, Answer)> {
         let request = if self.router.knows(ClusterVersion::REPORTS) { Request::Checkup } else { Request::LastVersion };
         // A node that came back with an empty folder is a new store at the old address.
         let last: BTreeMap<String, StoreId> =
             stores.iter().map(|info| (info.client_address.clone(), info.id)).collect();
         let answers = stores.into_iter().map(async |info| {
-            let call =
-                self.router.rpc().call(Channel::Client, &info.client_address, request.clone(), self.peer_patience());
+            let call = self.router.call_while_responsive(&info.client_address, request.clone(), self.peer_patience());
             let answer = match call.await {
                 Ok(Response::Checkup(checkup)) => Answer::Checkup(checkup),
                 Ok(_) if last[&info.client_address] == info.id => Answer::Present,

@@ -196,7 +196,8 @@ async fn shards<E: Env>(front: Viewer<E>, uri: Uri) -> Response {
         }
         Ok(false) => {
             let status = front.cluster_status().await;
-            json(StatusCode::OK, &Shards::new(status.store, status.routes, &status.quarantined))
+            let diagnosis = front.checker().diagnose_shards(&status).await;
+            json(StatusCode::OK, &Shards::of_cluster(status, &diagnosis))
         }
     }
 }

@@ -174,7 +174,7 @@ async fn changes<E: Env>(front: &Viewer<E>, sent: &mut Sent) -> String {
         join4(front.cluster_status(), front.checker().diagnose(), operate::known_operators(front), top).await;
     add(&mut text, sent, "stores", &Stores::new(&cluster));
     add(&mut text, sent, "consoles", &diagnosis.other_consoles(cluster.store));
-    add(&mut text, sent, "shards", &Shards::new(cluster.store, cluster.routes, &cluster.quarantined));
+    add(&mut text, sent, "shards", &Shards::of_cluster(cluster, &diagnosis));
     let sizes: BTreeMap<_, _> = diagnosis.sizes().map(|(shard, size)| (shard.0, size)).collect();
     add(&mut text, sent, "sizes", &sizes);
     add(&mut text, sent, "status", &Status::new(&diagnosis, None).expect("no node is named"));

@@ -8,13 +8,15 @@ use super::{answers::exact, error::ApiError};
 use crate::{
     api::{
         ErrorCode,
-        cluster::{Epoch, Member, Prophet, Range, Replica, ReplicaRole, Shard, Shards, Store, StoreState, Stores},
+        cluster::{
+            Epoch, Member, Prophet, Range, Replica, ReplicaRole, Shard, Shards, Store, StoreState, Stores, Unserved,
+        },
         status::{CanStop, Check, HotKey, Problem, Ready, Severity, Status, Version},
     },
-    health::Diagnosis,
+    health::{self, Diagnosis},
     router::{self, ClusterStatus},
     status::State,
-    types::{Peer, PeerRole, ReplicaId, ShardRoute, StoreId},
+    types::{Peer, PeerRole, ReplicaId, ShardId, ShardRoute, StoreId},
     wire::{self, MemberInfo, StoreInfo},
 };
 
@@ -58,6 +60,19 @@ impl Shards {
         let shards: Vec<_> = routes.iter().map(|route| shard(route, quarantined)).collect();
         Shards { store_id: store.0, shards: (!shards.is_empty()).then_some(shards) }
     }
+
+    /// All shards of the cluster. Those that cannot serve by the `diagnosis` have no leader.
+    pub(super) fn of_cluster(mut cluster: ClusterStatus, diagnosis: &Diagnosis) -> Shards {
+        cluster.routes.iter_mut().for_each(|route| diagnosis.correct_leader(route));
+        let mut shown = Shards::new(cluster.store, cluster.routes, &cluster.quarantined);
+        for shard in shown.shards.iter_mut().flatten() {
+            shard.unserved = diagnosis.why_unserved(ShardId(shard.shard_id)).map(|why| match why {
+                health::Unserved::NoMajority => Unserved::NoMajority,
+                health::Unserved::NoLeader => Unserved::NoLeader,
+            });
+        }
+        shown
+    }
 }
 
 fn shard(ShardRoute { shard, leader, term }: &ShardRoute, quarantined: &BTreeSet<ReplicaId>) -> Shard {
@@ -75,6 +90,7 @@ fn shard(ShardRoute { shard, leader, term }: &ShardRoute, quarantined: &BTreeSet
         range: Range::new(&shard.range.start, &shard.range.end),
         epoch: Epoch { conf_ver: shard.epoch.conf_ver, version: shard.epoch.version },
         term: *term,
+        unserved: None,
     }
 }
 

@@ -294,7 +294,8 @@ fn ranges(api: &mut Description) {
 fn cluster(api: &mut Description) {
     api.group(
         "The state of the cluster",
-        "While Prophet does not answer, `/shards`, `/stores` and `/prophet` show what the node heard last.",
+        "While Prophet does not answer, `/shards`, `/stores` and `/prophet` show what the node heard last. `/shards` \
+         also asks the stores, and shows no leader for a shard that cannot serve.",
     );
     api.route("GET /status", "status", "Says whether the cluster is healthy, and what to do if it is not.")
         .needs(Role::Viewer)

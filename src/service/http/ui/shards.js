@@ -6,8 +6,8 @@ let sizes = {}; // by the number of the shard; a shard whose leader has not answ
 const list = { order: "keys", page: 0 };
 
 function sortShards(answer) {
-  const all = (answer.shards ?? []).map(({ "shard-id": id, range, replicas }) => ({
-    id, range, replicas, start: exactBytes(range, "start"), end: exactBytes(range, "end"),
+  const all = (answer.shards ?? []).map(({ "shard-id": id, range, replicas, unserved }) => ({
+    id, range, replicas, unserved, start: exactBytes(range, "start"), end: exactBytes(range, "end"),
   }));
   return all.sort((a, b) => (a.start < b.start ? -1 : Number(a.start > b.start)));
 }
@@ -21,7 +21,7 @@ const span = (first, last) => printable(`from ${first.range.start || "the first 
 
 function describe(shard) {
   const leader = leaderOf(shard);
-  const led = leader ? `led by ${nameOf(leader)}` : "without a leader";
+  const led = leader ? `led by ${nameOf(leader)}` : shard.unserved === "no-majority" ? "without a majority" : "without a leader";
   const followers = shard.replicas.filter(replica => replica["store-id"] !== leader)
     .map(replica => nameOf(replica["store-id"]) + (isMissing(replica) ? " (missing)" : ""));
   return `Shard ${shard.id}, ${span(shard, shard)}, ${led}; replicas on ${followers.join(", ") || "no other node"}`;
