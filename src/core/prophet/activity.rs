@@ -22,11 +22,22 @@ pub(super) struct Traffic {
     pub busy: BTreeMap<ShardId, f64>,
     /// When shards were busy last.
     pub busy_at: BTreeMap<ShardId, Instant>,
-    /// The shards over `split-load`: the version of their range, and their rounds so far.
-    pub hot: BTreeMap<ShardId, (u64, u32)>,
+    /// The shards over `split-load` that a boundary may divide.
+    pub hot: BTreeMap<ShardId, Candidate>,
     pub hot_keys: Vec<HotKey>,
     /// The splits that wait for the next report of their leader's store.
     pub splits: Vec<BoundaryOrder>,
+}
+
+/// A boundary that has divided the past requests of a shard, and has yet to divide later ones.
+#[derive(Clone, Debug)]
+pub(super) struct Candidate {
+    pub key: Bytes,
+    /// The version of the shard's range.
+    pub version: u64,
+    pub chosen_at: Instant,
+    /// The rounds over `split-load` since then, including that one.
+    pub rounds: u32,
 }
 
 impl Traffic {
@@ -46,14 +57,31 @@ impl Traffic {
     /// The requests a second of each sampled key, by shard.
     pub fn rates(&self) -> BTreeMap<ShardId, BTreeMap<Bytes, f64>> {
         let mut rates = BTreeMap::<ShardId, BTreeMap<Bytes, f64>>::new();
-        for (Activity { window, requests, samples, .. }, _) in self.reports.values() {
-            let each = *requests as f64 / window.as_secs_f64().max(0.001) / samples.len() as f64;
-            samples
-                .iter()
-                .for_each(|(shard, key)| *rates.entry(*shard).or_default().entry(key.clone()).or_default() += each);
+        for (report, _) in self.reports.values() {
+            for (shard, key) in &report.samples {
+                *rates.entry(*shard).or_default().entry(key.clone()).or_default() += rate_of_sample(report);
+            }
         }
         rates
     }
+
+    /// The part of the shard's requests that the less busy side of `candidate` has got since it was chosen, from 0 to
+    /// a half. `None` until such requests are reported.
+    pub fn smaller_part(&self, shard: ShardId, candidate: &Candidate) -> Option<f64> {
+        let (mut left, mut right) = (0.0_f64, 0.0);
+        for (report, _) in self.reports.values().filter(|(report, at)| at.since(candidate.chosen_at) >= report.window) {
+            for (_, key) in report.samples.iter().filter(|(sampled, _)| *sampled == shard) {
+                let side = if *key < candidate.key { &mut left } else { &mut right };
+                *side += rate_of_sample(report);
+            }
+        }
+        (left + right > 0.0).then(|| left.min(right) / (left + right))
+    }
+}
+
+/// The requests a second that each sample of the report stands for.
+fn rate_of_sample(Activity { window, requests, samples, .. }: &Activity) -> f64 {
+    *requests as f64 / window.as_secs_f64().max(0.001) / samples.len() as f64
 }
 
 /// The merges that this leader knows of.

@@ -134,10 +134,7 @@ impl Prophet {
     /// Whether only a transient obstacle, such as snapshots under way, can keep a new replica from `store`.
     fn takes_replica_soon(&self, shard: ShardId, store: StoreId) -> bool {
         let (Ok(heartbeat), Some(cluster)) = (self.last_heartbeat(shard), self.look()) else { return false };
-        let shard = &heartbeat.route.shard;
-        shard.peer_on(store).is_none()
-            && self.known_store(store) == Ok(StoreState::Up)
-            && cluster.has_space_for(shard, store)
+        cluster.could_hold(&heartbeat.route.shard, store)
     }
 
     /// The refusal of a command with an id that Prophet has not given yet, which no heartbeat can change.
@@ -322,7 +319,8 @@ impl Prophet {
             }
         };
         let leader = heartbeat.route.leader.map_or_else(|| "no replica".into(), |leader| self.name_of(leader.store));
-        let mut lines = vec![format!("{shard} has {}, and is led by {leader}", indicatif::HumanBytes(heartbeat.size))];
+        let size = indicatif::HumanBytes(heartbeat.size);
+        let mut lines = vec![format!("{shard} has {size}, by its last heartbeat, which came from {leader}")];
         if let Some(operator) = self.leader.view().operators.get(shard) {
             let info = operator.describe(shard, 0);
             let next = &info.steps[operator.done.min(info.steps.len() - 1)];

@@ -1,9 +1,13 @@
 //! The cluster as checkers and schedulers see it: decisions about stores, heartbeats, settings. Nothing changes while a
 //! question is answered.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
-use super::{ClusterView, operator::Kind, places::place};
+use super::{ClusterView, operator::Kind, places::place, view::HeardStore};
 use crate::{
     config::ClusterSettings,
     planted,
@@ -20,6 +24,20 @@ const SPARED_PART: u64 = 100;
 
 /// Bytes. The snapshot of a smaller replica does not count for `max-snapshot-count`.
 const SMALL_BYTES: u64 = 1 << 20;
+
+/// A new replica waits for a busy store until none has arrived there for this time. A limit on the wait itself would
+/// put most shards of a long drain into other zones.
+const STUCK_AFTER: Duration = Duration::from_secs(60);
+
+/// How full a store's disk is, from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Space {
+    /// Up to `high-space-ratio`.
+    Ample,
+    /// Up to `low-space-ratio`.
+    Tight,
+    Full,
+}
 
 /// The strongest reason against leaders on a store. A leadership goes to a store with a weaker one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -123,22 +141,54 @@ impl Cluster<'_> {
         }
     }
 
-    /// The used part of a store's disk, from 0 to 1; 0 if it is not known.
-    fn fullness(&self, store: StoreId) -> f64 {
-        let Some(info) = self.view.stores.get(&store).map(|heard| &heard.info) else { return 0.0 };
-        if info.capacity == 0 {
-            return 0.0;
+    /// How full the store's disk would be with the bytes that `free` gives. One that is not measured counts as empty.
+    fn space_if(&self, store: StoreId, free: impl FnOnce(&HeardStore, u64) -> u64) -> Space {
+        let Some(heard) = self.view.stores.get(&store).filter(|heard| heard.info.capacity > 0) else {
+            return Space::Ample;
+        };
+        let StoreInfo { capacity, available, .. } = heard.info;
+        match 1.0 - free(heard, available.min(capacity)) as f64 / capacity as f64 {
+            used if used > self.settings.low_space_ratio => Space::Full,
+            used if used > self.settings.high_space_ratio => Space::Tight,
+            _ => Space::Ample,
         }
-        1.0 - info.available.min(info.capacity) as f64 / info.capacity as f64
     }
 
-    /// The load of a store in replicas of average size: half by their number, half by their bytes. Replicas on their
-    /// way to it count, and those that will leave do not.
+    /// How full the store's disk is, by its last heartbeat.
+    pub(super) fn space(&self, store: StoreId) -> Space {
+        self.space_if(store, |_, available| available)
+    }
+
+    /// How full it will be with a new replica of `bytes`, and those that are on their way.
+    pub(super) fn space_with(&self, store: StoreId, bytes: u64) -> Space {
+        self.space_if(store, |heard, available| available.saturating_sub(needed_bytes(heard, bytes)))
+    }
+
+    /// Whether the store stays full after it has freed the space of the replicas that are leaving, or have just left.
+    pub(super) fn must_shed(&self, store: StoreId) -> bool {
+        let free = |heard: &HeardStore, available: u64| {
+            let going = self.view.operators.going(store).map(|shard| self.view.size(shard));
+            // Disks may fill at the same moment, so the takers get one heartbeat to say so too.
+            going.chain([heard.freeing.bytes, heard.newly_used]).fold(available, u64::saturating_add)
+        };
+        self.space_if(store, free) == Space::Full
+    }
+
+    /// The load of a store in replicas of average size, half by their number and half by their bytes, divided by its
+    /// [share](ClusterView::share) of the capacity. Replicas on their way to it count, and those that will leave do not.
     pub fn score(&self, store: StoreId) -> f64 {
         let load = self.view.load(store);
-        let count = load.replicas as f64;
-        let (coming, going) = (self.view.operators.coming(store) as f64, self.view.operators.going(store) as f64);
-        (count + load.bytes as f64 / self.average_bytes()) / 2.0 + coming - going
+        let held = (load.replicas as f64 + load.bytes as f64 / self.average_bytes()) / 2.0;
+        // A small replica may have grown when it arrives.
+        let weight = |shard| self.weight(self.view.size(shard)).max(1.0);
+        let coming: f64 = self.view.operators.coming(store).map(weight).sum();
+        let going: f64 = self.view.operators.going(store).map(weight).sum();
+        (held + coming - going) / self.view.share(store)
+    }
+
+    /// The score of a store with a new replica of this weight. An empty disk that is tiny has a high one.
+    pub(super) fn score_with(&self, store: StoreId, weight: f64) -> f64 {
+        self.score(store) + weight / self.view.share(store)
     }
 
     /// The load of one replica with this size.
@@ -175,21 +225,50 @@ impl Cluster<'_> {
         place(&self.settings.location_labels, self.stores.get(&store))
     }
 
-    /// The best store for a new replica of `shard` after `leaving` has gone, or the reason why there is none.
+    /// The best store for a new replica of `shard` after `leaving` has gone, or the reason why there is none. There is
+    /// none while a store that is further from the other replicas is only busy.
     pub fn place(&self, shard: &Shard, leaving: Option<ReplicaId>) -> Result<StoreId, String> {
         let stay = || shard.peers.iter().filter(|peer| Some(peer.replica) != leaving).map(|peer| peer.store);
-        let mut why = BTreeSet::new();
-        let fit = self.stores.keys().copied().filter(|store| match self.unfit(shard, *store) {
-            Some(reason) => {
-                why.insert(reason);
-                false
+        let (mut fit, mut unfit) = (Vec::new(), BTreeMap::new());
+        for store in self.stores.keys().copied() {
+            match self.unfit(shard, store) {
+                Some(why) => drop(unfit.insert(store, why)),
+                None => fit.push(store),
             }
-            None => true,
+        }
+        let size = self.view.size(shard.id);
+        let ranked = fit.into_iter().map(|store| {
+            let rank = (self.isolation(store, stay()), Reverse(self.space_with(store, size)));
+            (rank, self.score_with(store, self.weight(size)), store)
         });
-        let has_space = |store| self.fullness(store) <= self.settings.high_space_ratio;
-        let ranked = fit.map(|store| ((self.isolation(store, stay()), has_space(store)), self.score(store), store));
-        let best = ranked.max_by(|a, b| a.0.cmp(&b.0).then(b.1.total_cmp(&a.1)).then(b.2.cmp(&a.2)));
-        best.map(|(.., store)| store).ok_or_else(|| format!("no store takes a replica of {}: {}", shard.id, join(&why)))
+        let Some(((isolation, _), _, best)) =
+            ranked.max_by(|a, b| a.0.cmp(&b.0).then(b.1.total_cmp(&a.1)).then(b.2.cmp(&a.2)))
+        else {
+            return Err(format!("no store takes a replica of {}: {}", shard.id, join(&unfit.into_values().collect())));
+        };
+        let is_awaited = |store| self.isolation(store, stay()) > isolation && self.is_only_busy(shard, store);
+        match unfit.into_iter().find(|(store, _)| is_awaited(*store)) {
+            Some((store, why)) => Err(format!("it waits for {store}, which keeps its replicas further apart: {why}")),
+            None => Ok(best),
+        }
+    }
+
+    /// Whether a store that takes no replica of `shard` now will do so when others have arrived, or when a new leader of
+    /// Prophet has its first heartbeat.
+    fn is_only_busy(&self, shard: &Shard, store: StoreId) -> bool {
+        let Some(info) = self.stores.get(&store).filter(|_| self.could_hold(shard, store)) else { return false };
+        match self.view.stores.get(&store) {
+            Some(heard) => {
+                let is_receiving = self.closed(store).is_some() && self.is_alive(store);
+                is_receiving && heard.at.since(heard.unstuck_at) <= STUCK_AFTER
+            }
+            None => self.view.silence(store, self.now) <= info.silence_max(),
+        }
+    }
+
+    /// Whether only a transient obstacle, such as snapshots under way, can keep a new replica of `shard` from `store`.
+    pub(super) fn could_hold(&self, shard: &Shard, store: StoreId) -> bool {
+        shard.peer_on(store).is_none() && self.state(store) == StoreState::Up && self.has_space_for(shard, store)
     }
 
     /// Whether `store` could have a new replica in place of its quarantined one.
@@ -199,8 +278,7 @@ impl Cluster<'_> {
 
     /// Whether some store without a replica of `shard` will probably take one soon.
     pub fn is_place_likely(&self, shard: &Shard) -> bool {
-        let mut others = self.stores.keys().filter(|store| shard.peer_on(**store).is_none());
-        others.any(|store| self.state(*store) == StoreState::Up && self.has_space_for(shard, *store))
+        self.stores.keys().any(|store| self.could_hold(shard, *store))
     }
 
     /// Whether the store takes writes, by its last report of free space.
@@ -230,7 +308,7 @@ impl Cluster<'_> {
 
     /// Whether the store has too little space for a new replica.
     pub(super) fn is_full(&self, store: StoreId) -> bool {
-        self.fullness(store) > self.settings.low_space_ratio
+        self.space(store) == Space::Full
     }
 
     /// Whether the store has space for a new replica of `shard`. Two replicas are better than a disk that takes no
@@ -241,10 +319,10 @@ impl Cluster<'_> {
         let regains = self.restoring_from.is_some_and(|fewest| voters <= fewest) && voters < self.settings.max_replicas;
         planted!(RestoreOneReplica, let regains = false);
         let fits = || {
-            let size = self.view.shards.get(&shard.id).map_or(0, |heartbeat| heartbeat.size);
-            self.view.stores.get(&store).is_some_and(|heard| {
-                let needed = (heard.incoming_bytes + size) * DISK_BYTES_PER_BYTE + heard.info.capacity / SPARED_PART;
-                heard.info.available > needed
+            let needed = |heard: &HeardStore| needed_bytes(heard, self.view.size(shard.id));
+            let heard = self.view.stores.get(&store);
+            heard.is_some_and(|heard| {
+                heard.info.available.saturating_sub(needed(heard)) > heard.info.capacity / SPARED_PART
             })
         };
         !self.is_full(store) || regains && fits()
@@ -294,6 +372,11 @@ impl Cluster<'_> {
             other => Some(format!("{store} is {}", other.name())),
         }
     }
+}
+
+/// The disk space for a new replica of `bytes`, and for those that are on their way to the store.
+fn needed_bytes(heard: &HeardStore, bytes: u64) -> u64 {
+    heard.incoming_bytes.saturating_add(bytes).saturating_mul(DISK_BYTES_PER_BYTE)
 }
 
 fn join(reasons: &BTreeSet<String>) -> String {

@@ -9,7 +9,7 @@ use super::{
     cluster::Cluster,
     guard::Liveness,
     operator::{Kind, Operator},
-    scheduler::{self, Scheduler},
+    scheduler,
 };
 use crate::{
     log, planted,
@@ -260,13 +260,13 @@ impl Prophet {
             return;
         }
         self.patrol();
-        self.balance(Kind::BalanceLeaders, scheduler::leaders::schedule);
-        self.balance(Kind::BalanceShards, scheduler::shards::schedule);
+        (0..scheduler::ALL.len()).for_each(|nth| self.balance(nth));
     }
 
-    /// Starts operators of `kind` as long as the scheduler finds one.
-    fn balance(&mut self, kind: Kind, schedule: Scheduler) {
-        let mut search = std::mem::take(self.leader.get_mut().scheduler_search(kind));
+    /// Starts operators as long as the `nth` scheduler finds one.
+    fn balance(&mut self, nth: usize) {
+        let (kind, schedule) = scheduler::ALL[nth];
+        let mut search = std::mem::take(self.leader.get_mut().scheduler_search(nth));
         search.begin();
         for _ in 0..STARTED_AT_ONCE.get() {
             let cluster = self.look().filter(|cluster| cluster.limit_reached(kind).is_none());
@@ -275,7 +275,7 @@ impl Prophet {
                 break;
             }
         }
-        *self.leader.get_mut().scheduler_search(kind) = search;
+        *self.leader.get_mut().scheduler_search(nth) = search;
     }
 
     /// Whether the shard's leader misses the replica for longer than `max-peer-down-time`.

@@ -1,13 +1,9 @@
 //! The state that a member of Prophet has only while it leads. It is made anew for each leadership, so nothing of an
 //! earlier one can be left.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    ops::Range,
-    time::Duration,
-};
+use std::{collections::BTreeSet, ops::Range, time::Duration};
 
-use super::{operator::Kind, recovery::Search, scheduler, view::ClusterView};
+use super::{recovery::Search, scheduler, view::ClusterView};
 use crate::types::{Instant, ShardId};
 
 /// The [`Leader`], if this member leads. A field of its own, so that a decision can borrow it beside the raft group.
@@ -68,7 +64,7 @@ pub(super) struct Leader {
     /// The shard at which the patrol resumes.
     patrolled: Option<ShardId>,
     /// How far the schedulers have come.
-    searches: BTreeMap<Kind, scheduler::Search>,
+    searches: [scheduler::Search; scheduler::ALL.len()],
 }
 
 impl Leader {
@@ -83,7 +79,7 @@ impl Leader {
             search: None,
             has_restored_shards: false,
             patrolled: None,
-            searches: BTreeMap::new(),
+            searches: Default::default(),
         }
     }
 
@@ -165,8 +161,8 @@ impl Leader {
         part
     }
 
-    /// The progress of the scheduler of `kind`.
-    pub fn scheduler_search(&mut self, kind: Kind) -> &mut scheduler::Search {
-        self.searches.entry(kind).or_default()
+    /// The progress of the `nth` of [`scheduler::ALL`].
+    pub fn scheduler_search(&mut self, nth: usize) -> &mut scheduler::Search {
+        &mut self.searches[nth]
     }
 }

@@ -2,14 +2,15 @@
 //! apart. Stores report samples of the keys that they serve.
 //!
 //! Invariants:
-//! - a split leaves each half a fair part of the requests, so one hot key causes none;
+//! - a split leaves each half a fair part of the requests that came after its boundary was chosen, so neither one hot
+//!   key nor ascending keys cause one;
 //! - a leadership moves only if both stores end with less than the giver had, so no move is undone.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::{Prophet, checker::OperatorDraft, operator::Kind, scheduler};
+use super::{Prophet, activity::Candidate, checker::OperatorDraft, operator::Kind, scheduler};
 use crate::{
     probe::probe,
     types::{ClusterVersion, ShardId, StoreId},
@@ -74,7 +75,7 @@ impl Prophet {
         traffic.next_round = now + interval;
         traffic.reports.retain(|_, (report, at)| split_load > 0.0 && now.since(*at) <= report.window * 2);
         traffic.busy_at.retain(|_, at| now.since(*at) <= merge_after + interval * HOT_ROUNDS);
-        let (rates, was_hot) = (traffic.rates(), std::mem::take(&mut traffic.hot));
+        let (rates, mut was_hot) = (traffic.rates(), std::mem::take(&mut traffic.hot));
         let total: f64 = rates.values().flat_map(BTreeMap::values).sum();
         (traffic.busy, traffic.hot_keys, traffic.splits) = Default::default();
         for (shard, keys) in rates {
@@ -87,17 +88,28 @@ impl Prophet {
             if rate < split_load {
                 continue;
             }
-            let version = heartbeat.route.shard.epoch.version;
-            let rounds = 1 + was_hot.get(&shard).filter(|(of, _)| *of == version).map_or(0, |(_, rounds)| *rounds);
-            traffic.hot.insert(shard, (version, rounds));
             let hottest = keys.iter().find(|(key, own)| 2.0 * **own > rate && !key.is_empty());
             traffic.hot_keys.extend(hottest.map(|(key, own)| HotKey {
                 key: key.clone(),
                 shard,
                 per_second: *own as u64,
             }));
-            let split_key = middle(&keys, rate).filter(|_| rounds >= HOT_ROUNDS && rate * stores > total * SHARE_MAX);
-            traffic.splits.extend(split_key.map(|key| BoundaryOrder { shard, version, split_key: Some(key) }));
+            let version = heartbeat.route.shard.epoch.version;
+            let choose = || middle(&keys, rate).map(|key| Candidate { key, version, chosen_at: now, rounds: 0 });
+            let earlier = was_hot.remove(&shard).filter(|candidate| candidate.version == version);
+            let Some(mut candidate) = earlier.or_else(choose) else { continue };
+            candidate.rounds += 1;
+            if candidate.rounds >= HOT_ROUNDS
+                && rate * stores > total * SHARE_MAX
+                && let Some(part) = traffic.smaller_part(shard, &candidate)
+            {
+                if part < HALF_MIN {
+                    // The requests have moved on, so the next round chooses another boundary.
+                    continue;
+                }
+                traffic.splits.push(BoundaryOrder { shard, version, split_key: Some(candidate.key.clone()) });
+            }
+            traffic.hot.insert(shard, candidate);
         }
         traffic.hot_keys.sort_by_key(|hot| std::cmp::Reverse(hot.per_second));
         if let Some((shard, draft)) = self.busy_leader_to_move().filter(|_| self.has_heard_enough()) {

@@ -201,19 +201,21 @@ impl Operators {
         self.counts.get(&kind).copied().unwrap_or_default()
     }
 
-    /// The number of replicas that will come to `store`.
-    pub fn coming(&self, store: StoreId) -> u64 {
-        let comes = |step: &ShardStep| matches!(step, ShardStep::Put(peer) if peer.store == store && peer.role == PeerRole::Learner);
+    /// The shards that will get a replica on `store`.
+    pub fn coming(&self, store: StoreId) -> impl Iterator<Item = ShardId> {
+        let comes = move |step: &ShardStep| matches!(step, ShardStep::Put(peer) if peer.store == store && peer.role == PeerRole::Learner);
         self.left(store, comes)
     }
 
-    /// The number of replicas that will leave `store`.
-    pub fn going(&self, store: StoreId) -> u64 {
-        self.left(store, |step| matches!(step, ShardStep::Remove(peer) if peer.store == store))
+    /// The shards whose replica will leave `store`.
+    pub fn going(&self, store: StoreId) -> impl Iterator<Item = ShardId> {
+        self.left(store, move |step| matches!(step, ShardStep::Remove(peer) if peer.store == store))
     }
 
-    fn left(&self, store: StoreId, is_meant: impl Fn(&ShardStep) -> bool) -> u64 {
-        self.on(store).filter(|(_, operator)| operator.steps[operator.done..].iter().any(&is_meant)).count() as u64
+    fn left(&self, store: StoreId, is_meant: impl Fn(&ShardStep) -> bool) -> impl Iterator<Item = ShardId> {
+        let operators =
+            self.on(store).filter(move |(_, operator)| operator.steps[operator.done..].iter().any(&is_meant));
+        operators.map(|(shard, _)| shard)
     }
 
     /// Starts an operator. An earlier one of the shard ends.

@@ -14,9 +14,12 @@ use super::{
 };
 use crate::{
     planted,
-    types::{Instant, Peer, PeerRole, ReplicaId, ShardId, ShardRoute, StoreId},
+    types::{Instant, Peer, PeerRole, ReplicaId, Shard, ShardId, ShardRoute, StoreId},
     wire::{Leaderless, ShardHeartbeat, StoreHeartbeat, StoreInfo},
 };
+
+/// A store has swept the rows of a removed replica within this time, and counts their space as free.
+const FREED_WITHIN: Duration = Duration::from_secs(15);
 
 /// The last heartbeat of a store.
 #[derive(Clone, Debug)]
@@ -33,11 +36,34 @@ pub struct HeardStore {
     pub without: Vec<ShardId>,
     /// Bytes of the new replicas that were on their way there at that time, or were ordered since.
     pub(super) incoming_bytes: u64,
+    /// The last heartbeat at which no replica was on its way there, or after which one has arrived.
+    pub(super) unstuck_at: Instant,
+    /// The space of removed replicas that its heartbeats do not show as free yet.
+    pub(super) freeing: Freeing,
+    /// The free bytes that it has lost since the heartbeat before.
+    pub(super) newly_used: u64,
     /// The time of the heartbeat.
     pub at: Instant,
     /// The time of the first heartbeat of this incarnation.
     pub(super) first_at: Instant,
     saved: bool,
+}
+
+/// Space that a store is about to free.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Freeing {
+    pub bytes: u64,
+    /// New writes may take the space before a heartbeat shows it, so it is not expected after this time.
+    until: Instant,
+}
+
+impl HeardStore {
+    /// The space that is still being freed when the next heartbeat reports `available` bytes.
+    fn still_freeing(&self, available: u64, now: Instant) -> Freeing {
+        let freed = available.saturating_sub(self.info.available);
+        let bytes = if now < self.freeing.until { self.freeing.bytes.saturating_sub(freed) } else { 0 };
+        Freeing { bytes, ..self.freeing }
+    }
 }
 
 /// The replicas on a store, by the shards' heartbeats.
@@ -51,6 +77,21 @@ pub struct Load {
     pub leaders: u64,
     /// The number of learners that have not caught up.
     pub pending: u64,
+}
+
+/// The sum of the capacities of the stores that have measured their disks.
+#[derive(Clone, Copy, Debug, Default)]
+struct Capacities {
+    bytes: u128,
+    stores: u128,
+}
+
+impl Capacities {
+    /// A store reports the capacity `new` in place of `old`. Zero is none.
+    fn replace(&mut self, old: u64, new: u64) {
+        self.bytes = self.bytes + u128::from(new) - u128::from(old);
+        self.stores = self.stores + u128::from(new > 0) - u128::from(old > 0);
+    }
 }
 
 /// All heartbeats, and the decisions that follow from them.
@@ -87,6 +128,7 @@ pub struct ClusterView {
     loads: BTreeMap<StoreId, Load>,
     /// The sum of all loads.
     total: Load,
+    capacities: Capacities,
     /// Shards under the stores of their replicas.
     held: ByStore,
     /// Shards under the stores of their leaders.
@@ -108,14 +150,23 @@ impl ClusterView {
         let first_at = known.map_or(now, |known| known.first_at);
         let incoming =
             self.operators.on(id).filter(|(_, operator)| operator.puts().is_some_and(|peer| peer.store == id));
-        let incoming_bytes = incoming.filter_map(|(shard, _)| self.shards.get(&shard)).map(|shard| shard.size).sum();
+        let incoming: Vec<u64> = incoming.map(|(shard, _)| self.size(shard)).collect();
+        let last = self.stores.get(&id);
+        let is_receiving = !incoming.is_empty() || self.load(id).pending > 0;
+        let unstuck_at = last.filter(|_| is_receiving).map_or(now, |last| last.unstuck_at);
+        let freeing = last.map(|last| last.still_freeing(info.available, now)).unwrap_or_default();
+        let newly_used = last.map_or(0, |last| last.info.available.saturating_sub(info.available));
+        self.capacities.replace(last.map_or(0, |last| last.info.capacity), info.capacity);
         let heard = HeardStore {
             info,
             quarantined,
             leaderless,
             remnants: Vec::new(),
             without,
-            incoming_bytes,
+            incoming_bytes: incoming.into_iter().fold(0, u64::saturating_add),
+            unstuck_at,
+            freeing,
+            newly_used,
             at: now,
             first_at,
             saved: false,
@@ -154,6 +205,7 @@ impl ClusterView {
             self.partners.add(&route.shard);
             if let Some(known) = known {
                 self.partners.remove(&known.shard);
+                note_moves(&mut self.stores, &known.shard, &heartbeat);
             }
         }
         self.weigh(&heartbeat, u64::wrapping_add);
@@ -202,6 +254,19 @@ impl ClusterView {
         self.loads.get(&store).copied().unwrap_or_default()
     }
 
+    /// The bytes of the shard; 0 if it has not reported.
+    pub(super) fn size(&self, shard: ShardId) -> u64 {
+        self.shards.get(&shard).map_or(0, |heartbeat| heartbeat.size)
+    }
+
+    /// The capacity of `store` as a multiple of the average one; 1 if it is not known.
+    pub fn share(&self, store: StoreId) -> f64 {
+        match self.stores.get(&store).map_or(0, |heard| heard.info.capacity) {
+            0 => 1.0,
+            capacity => capacity as f64 / (self.capacities.bytes / self.capacities.stores) as f64,
+        }
+    }
+
     /// The replicas on all stores.
     pub fn total(&self) -> Load {
         self.total
@@ -243,6 +308,23 @@ impl ClusterView {
     pub fn is_alive(&self, store: StoreId, now: Instant) -> bool {
         let heard = self.stores.get(&store);
         heard.is_some_and(|heard| now.since(heard.at) <= heard.info.silence_max())
+    }
+}
+
+/// Notes the voters that a shard has gained and lost since it had the descriptor `before`.
+fn note_moves(stores: &mut BTreeMap<StoreId, HeardStore>, before: &Shard, heartbeat: &ShardHeartbeat) {
+    let after = &heartbeat.route.shard;
+    for arrived in after.voters().filter(|peer| !before.peers.contains(peer)) {
+        if let Some(heard) = stores.get_mut(&arrived.store) {
+            heard.unstuck_at = heard.at;
+        }
+    }
+    for removed in before.voters().filter(|peer| after.peer(peer.replica).is_none()) {
+        if let Some(heard) = stores.get_mut(&removed.store) {
+            // The removal was up to one interval after the store's heartbeat.
+            let until = heard.at + heard.info.heartbeat().saturating_add(FREED_WITHIN);
+            heard.freeing = Freeing { bytes: heard.freeing.bytes.saturating_add(heartbeat.size), until };
+        }
     }
 }
 

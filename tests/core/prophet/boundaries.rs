@@ -194,6 +194,16 @@ fn a_busy_shard_is_split_and_not_merged_while_the_load_lasts() {
 }
 
 #[test]
+fn ascending_keys_cause_no_split() {
+    let mut cluster = Cluster::new();
+    for round in 0..30 {
+        let keys = [0, 1, 2, 3].map(|number| format!("u{round:02}{number}"));
+        assert_eq!(cluster.activity(&[], &keys.each_ref().map(String::as_str)), []);
+        cluster.pass(2);
+    }
+}
+
+#[test]
 fn a_hot_key_is_named_and_causes_no_split() {
     let mut cluster = Cluster::new();
     for _ in 0..9 {

@@ -1,6 +1,7 @@
 //! Prophet's decisions: checkers and schedulers on a cluster that is made by hand, one rule a test.
 
 mod plain;
+mod space;
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -21,6 +22,7 @@ use matrixkv::{
 };
 
 const MB: u64 = 1 << 20;
+const GB: u64 = 1 << 30;
 
 /// A cluster: stores that were all heard of just now, and whatever shards a test puts into it.
 struct Made {
@@ -45,8 +47,8 @@ fn info(id: u64) -> StoreInfo {
         build: ClusterVersion::BUILD,
         folder: ClusterVersion::FIRST,
         labels: vec![],
-        capacity: 100,
-        available: 100,
+        capacity: 100 * GB,
+        available: 100 * GB,
         shard_count: 0,
         leader_count: 0,
         heartbeat_ms: 10_000,
@@ -264,9 +266,9 @@ fn a_new_replica_is_placed_apart_by_the_first_label_first() {
 fn a_store_over_low_space_ratio_takes_nothing() {
     let mut made = Made::new(2);
     let heartbeat = made.shard(1, &[1, 2]);
-    made.hear(StoreInfo { available: 19, ..info(3) }, vec![]);
+    made.hear(StoreInfo { available: 19 * GB, ..info(3) }, vec![]);
     assert!(blocked(made.check(&heartbeat)).contains("store-3 is full"));
-    made.hear(StoreInfo { available: 20, ..info(3) }, vec![]);
+    made.hear(StoreInfo { available: 20 * GB, ..info(3) }, vec![]);
     assert_eq!(draft(made.check(&heartbeat)).add, Some(StoreId(3)));
 }
 
@@ -298,7 +300,7 @@ fn a_store_over_high_space_ratio_is_the_last_choice() {
     let heartbeat = made.shard(1, &[1, 2]);
     made.shard(2, &[4]);
     assert_eq!(draft(made.check(&heartbeat)).add, Some(StoreId(3)), "it carries less");
-    made.hear(StoreInfo { available: 29, ..info(3) }, vec![]);
+    made.hear(StoreInfo { available: 29 * GB, ..info(3) }, vec![]);
     assert_eq!(draft(made.check(&heartbeat)).add, Some(StoreId(4)), "it has more free space");
     made.set_state(4, StoreState::Draining);
     assert_eq!(draft(made.check(&heartbeat)).add, Some(StoreId(3)));

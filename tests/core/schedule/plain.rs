@@ -155,7 +155,8 @@ fn assert_indexes(made: &Made) {
         let comes =
             |step: &ShardStep| matches!(step, ShardStep::Put(to) if to.store == store && to.role == PeerRole::Learner);
         let goes = |step: &ShardStep| matches!(step, ShardStep::Remove(from) if from.store == store);
-        assert_eq!((view.operators.coming(store), view.operators.going(store)), (left(&comes), left(&goes)), "{store}");
+        let counted = (view.operators.coming(store).count() as u64, view.operators.going(store).count() as u64);
+        assert_eq!(counted, (left(&comes), left(&goes)), "{store}");
     }
     assert_eq!(view.total().replicas, total);
     for kind in [Kind::BalanceLeaders, Kind::BalanceShards] {

@@ -170,6 +170,7 @@ fn by_use(cluster: &Cluster, heartbeat: &ShardHeartbeat, a: &Peer, b: &Peer) -> 
         cluster.isolation(peer.store, others.map(|other| other.store))
     };
     let leads = |peer: &Peer| heartbeat.route.leader.is_some_and(|leader| leader.replica == peer.replica);
-    let fuller = cluster.score(b.store).total_cmp(&cluster.score(a.store));
+    let heavier = cluster.score(b.store).total_cmp(&cluster.score(a.store));
+    let fuller = cluster.space(b.store).cmp(&cluster.space(a.store)).then(heavier);
     isolation(a).cmp(&isolation(b)).then(fuller).then(leads(a).cmp(&leads(b))).then(b.replica.cmp(&a.replica))
 }

@@ -1,15 +1,19 @@
-//! Balances replicas by number and size, from the store with the highest load to one with a low load. Among the moves
-//! that balance needs, it prefers those that keep a store's [partners](crate::prophet::partners) few. It starts none
-//! for that alone.
+//! Balances replicas by number and size, from the store with the highest load for its capacity to one with a low load.
+//! Among the moves that balance needs, it prefers those that keep a store's [partners](crate::prophet::partners) few.
+//! It starts none for that alone.
 
 use std::{cmp::Reverse, collections::BTreeSet, iter::once};
 
 use super::{
-    Search, TOLERANCE, is_calm,
+    Search, TOLERANCE, is_calm, misfit, others,
     takers::{Taker, Takers},
 };
 use crate::{
-    prophet::{checker::OperatorDraft, cluster::Cluster, operator::Kind},
+    prophet::{
+        checker::OperatorDraft,
+        cluster::{Cluster, Space},
+        operator::Kind,
+    },
     threshold::{Threshold, threshold},
     types::{ShardId, StoreId},
     wire::ShardHeartbeat,
@@ -59,7 +63,7 @@ pub fn schedule(cluster: &Cluster, search: &mut Search) -> Option<(ShardId, Oper
 fn must_await_moves(cluster: &Cluster, stores: &[(StoreId, f64)], average: f64) -> bool {
     let replicas = cluster.settings.max_replicas;
     let following = cluster.view.operators.count(Kind::BalanceShards) * (replicas as u64 - 1);
-    let surplus: f64 = stores.iter().map(|(_, load)| (load - average).max(0.0)).sum();
+    let surplus: f64 = stores.iter().map(|(store, load)| (load - average).max(0.0) * cluster.view.share(*store)).sum();
     // Fewer stores have no two sets that are disjoint.
     stores.len() >= 2 * replicas && following > 0 && following as f64 >= surplus
 }
@@ -78,8 +82,7 @@ fn give(
     // Shards on the same stores have the same moves, unless their sizes forbid one.
     let mut movable_sets = BTreeSet::new();
     let mut find_move = |heartbeat: &ShardHeartbeat| {
-        let peers = heartbeat.route.shard.peers.iter();
-        let mut others: Vec<_> = peers.map(|peer| peer.store).filter(|store| *store != giver).collect();
+        let mut others: Vec<_> = others(heartbeat, giver).collect();
         others.sort_unstable();
         if movable_sets.contains(&others) {
             return None;
@@ -112,15 +115,16 @@ fn best_move(
     takers: &Takers,
     Levels { average, gap }: Levels,
 ) -> Option<Move> {
-    let shared = cluster.settings.location_labels.len() - cluster.isolation(giver, others.iter().copied());
     let weight = cluster.weight(heartbeat.size);
-    let is_lower = |taker: &Taker| load - taker.load > gap && 2.0 * weight <= load - taker.load;
-    let lower = takers.sharing(shared).iter().copied().take_while(is_lower);
+    let lower = takers.of(cluster, heartbeat, giver).iter().copied().take_while(|taker| load - taker.load > gap);
+    let lower = lower.filter(|taker| least_difference(cluster, weight, giver, taker.store) <= load - taker.load);
     let mut allowed =
         lower.filter(|taker| obstacle(cluster, heartbeat, giver, taker.store, load - taker.load).is_none());
     let lowest = allowed.next()?;
     // A taker above the average would have to give a replica away again.
-    let further = allowed.take(COMPARED_TAKERS - 1).take_while(|taker| taker.load + weight <= average);
+    let further = allowed
+        .take(COMPARED_TAKERS - 1)
+        .take_while(|taker| taker.load + weight / cluster.view.share(taker.store) <= average);
     let affinity = |store| cluster.view.partners.affinity(store, others);
     let lost = affinity(giver);
     let moves = once(lowest).chain(further).map(|taker| Move { taker, affinity_gain: affinity(taker.store) - lost });
@@ -131,7 +135,10 @@ fn best_move(
 fn scores(cluster: &Cluster) -> (Vec<(StoreId, f64)>, Levels) {
     let mut stores: Vec<_> = cluster.usable().map(|store| (store, cluster.score(store))).collect();
     stores.sort_by(|a, b| b.1.total_cmp(&a.1).then(a.0.cmp(&b.0)));
-    let average = stores.iter().map(|(_, score)| score).sum::<f64>() / stores.len().max(1) as f64;
+    // Each store counts by its capacity, or one replica on a tiny disk would widen the gap between all others.
+    let shares: f64 = stores.iter().map(|(store, _)| cluster.view.share(*store)).sum();
+    let loads: f64 = stores.iter().map(|(store, score)| score * cluster.view.share(*store)).sum();
+    let average = if stores.is_empty() { 0.0 } else { loads / shares };
     (stores, Levels { average, gap: (average * TOLERANCE).max(1.0) })
 }
 
@@ -165,17 +172,19 @@ fn obstacle(
     taker: StoreId,
     difference: f64,
 ) -> Option<String> {
-    let shard = &heartbeat.route.shard;
-    if let Some(why) = cluster.unfit(shard, taker) {
+    // A store that has shed replicas has a low load, and must not get them back from stores with more space.
+    if let Some(why) = misfit(cluster, heartbeat, giver, taker, cluster.space(giver).min(Space::Tight)) {
         return Some(why);
     }
-    // A shard with an operator may leave the giver anyway.
-    let others = || shard.peers.iter().map(|peer| peer.store).filter(|store| *store != giver);
-    if cluster.isolation(taker, others()) < cluster.isolation(giver, others()) {
-        return Some(format!("on {taker} its replicas would be less far apart than with {giver}"));
-    }
     let weight = cluster.weight(heartbeat.size);
-    (2.0 * weight > difference).then(|| {
+    (least_difference(cluster, weight, giver, taker) > difference).then(|| {
         format!("it weighs {weight:.1}, which is more than half of the {difference:.1} between {giver} and {taker}")
     })
+}
+
+/// The difference in load that the move of a replica with this weight needs, so that the giver keeps as much as the
+/// taker gets. A smaller giver counts as large as the taker, or a tiny disk could never lose its last replica.
+fn least_difference(cluster: &Cluster, weight: f64, giver: StoreId, taker: StoreId) -> f64 {
+    let (giver, taker) = (cluster.view.share(giver), cluster.view.share(taker));
+    weight / taker + weight / giver.max(taker)
 }
