@@ -18,7 +18,7 @@
 
 use std::collections::BTreeMap;
 
-use raft::eraftpb::{Message, MessageType};
+use raft::eraftpb::{EntryType, Message, MessageType};
 
 use super::{Send, Store};
 use crate::{
@@ -37,8 +37,10 @@ use crate::{
 const ASK_AFTER_ELECTIONS: u64 = 3;
 /// The rows of a snapshot are written to the journal, staged, and moved.
 const SNAPSHOT_COPIES: u64 = 3;
-/// A snapshot is tiny with at most this part of the reserve.
+/// A snapshot is tiny with at most this part of the reserve, and an append with this part of the free space.
 const TINY_PART: u64 = 256;
+/// An append of so many bytes that changes the members is taken on any disk. The journal has its space already.
+const MEMBERS_BYTES: u64 = 4 << 10;
 /// Views are ended if they keep this part of the reserve, while the disk has less than twice that part beyond it.
 const PINNED_PART: u64 = 8;
 /// Beside a very large reserve they are ended if they keep this many bytes.
@@ -104,6 +106,20 @@ pub(super) fn brings_commands(message: &Message) -> bool {
 }
 
 impl Store {
+    /// Whether `message` brings commands for which there is no space. A change of the members passes all the same, or a
+    /// shard with most of its replicas on full disks could never leave them.
+    #[inline]
+    pub(super) fn must_drop(&self, message: &Message) -> bool {
+        if !self.has_no_space_for_entries() || !brings_commands(message) {
+            return false;
+        }
+        let bytes: u64 = message.entries.iter().map(|entry| entry.data.len() as u64).sum();
+        let changes_members = message.entries.iter().any(|entry| entry.get_entry_type() != EntryType::EntryNormal);
+        // The writes that were under way when the disk became full stand before such a change.
+        let is_tiny = bytes <= MEMBERS_BYTES.max(self.disk_space.available / TINY_PART);
+        !(changes_members && is_tiny)
+    }
+
     /// Refuses a write for which there may be no space.
     pub(super) fn check_disk_space(&self, op: &Op, shard: &Shard) -> Result<(), Refusal> {
         let is_harmless = matches!(op, Op::Txn(txn) if !txn.may_grow() && !op.is_read());

@@ -139,7 +139,7 @@ impl Store {
             return;
         }
         // The leader sends it again.
-        if self.has_no_space_for_entries() && disk_space::brings_commands(&inner) {
+        if self.must_drop(&inner) {
             probe!(Commits, "a follower on a full disk drops entries");
             self.note_dropped_entry(shard);
             return;
