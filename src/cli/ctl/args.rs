@@ -221,7 +221,7 @@ pub enum CtlCommand {
         /// Also wait until this many stores are in use
         #[arg(long)]
         stores: Option<u64>,
-        /// Allowed deviation of a store's replicas and leaders from an even share, in percent
+        /// Allowed deviation of a store's replicas and leaders from those of stores with like disks, in percent
         #[arg(long, default_value_t = 20.0)]
         even: f64,
         /// Seconds during which nothing may move

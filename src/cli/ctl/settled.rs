@@ -31,6 +31,8 @@ use crate::{
 
 /// The interval at which the cluster is looked at.
 const PAUSE: Duration = Duration::from_millis(500);
+/// Disks are alike if their capacities differ by this part at most.
+const LIKE_CAPACITY_PART: u64 = 50;
 
 /// The conditions for a settled cluster.
 #[derive(Clone, Copy, Debug)]
@@ -176,22 +178,44 @@ struct Wishes {
     location_labels: Vec<String>,
     avoid_leaders: Vec<String>,
     prefer_leaders: Vec<(String, String)>,
+    /// `high-space-ratio` and `low-space-ratio`.
+    space_ratios: Vec<f64>,
 }
 
 impl Wishes {
     fn of(settings: &Settings) -> Wishes {
-        fn list<T: DeserializeOwned>(settings: &Settings, name: &str) -> Vec<T> {
-            let setting = settings.settings.iter().find(|setting| setting.key.ends_with(name));
-            setting.and_then(|setting| serde_json::from_str(&setting.value).ok()).unwrap_or_default()
+        fn value<T: DeserializeOwned>(settings: &Settings, name: &str) -> Option<T> {
+            serde_json::from_str(&settings.settings.iter().find(|setting| setting.key.ends_with(name))?.value).ok()
         }
         Wishes {
-            location_labels: list(settings, "location-labels"),
-            avoid_leaders: list(settings, "avoid-leaders"),
-            prefer_leaders: list(settings, "prefer-leaders"),
+            location_labels: value(settings, "location-labels").unwrap_or_default(),
+            avoid_leaders: value(settings, "avoid-leaders").unwrap_or_default(),
+            prefer_leaders: value(settings, "prefer-leaders").unwrap_or_default(),
+            space_ratios: ["high-space-ratio", "low-space-ratio"]
+                .iter()
+                .filter_map(|name| value(settings, name))
+                .collect(),
         }
     }
 
-    /// The groups of stores that should hold equal shares. Each zone gets its replicas, however few stores it has.
+    /// The number of those ratios that the store's disk is above.
+    fn fullness(&self, store: &Store) -> usize {
+        let used = store.capacity.saturating_sub(store.available) as f64;
+        self.space_ratios.iter().filter(|ratio| used > **ratio * store.capacity as f64).count()
+    }
+
+    /// `stores` in groups with like disks, since Prophet fills them by their capacity. One that is fuller than the
+    /// emptiest of `all` holds only what fits, and is in no group.
+    fn by_disk<'a>(&self, stores: &[&'a Store], all: &[&Store]) -> Vec<Vec<&'a Store>> {
+        let least = all.iter().map(|store| self.fullness(store)).min();
+        let mut stores = Vec::from_iter(stores.iter().copied().filter(|store| Some(self.fullness(store)) == least));
+        stores.sort_by_key(|store| store.capacity);
+        let groups = stores.chunk_by(|one, next| next.capacity - one.capacity <= one.capacity / LIKE_CAPACITY_PART);
+        groups.map(<[_]>::to_vec).collect()
+    }
+
+    /// The groups of stores that should hold equal shares. Each zone gets its replicas, however few stores it has and
+    /// whatever their disks are.
     fn holders<'a>(&self, stores: &[&'a Store]) -> Vec<Vec<&'a Store>> {
         let mut zones: BTreeMap<_, Vec<&Store>> = BTreeMap::new();
         for store in stores {
@@ -199,7 +223,10 @@ impl Wishes {
             zones.entry(zone).or_default().push(store);
         }
         let sizes: BTreeSet<usize> = zones.values().map(Vec::len).collect();
-        if sizes.len() > 1 { zones.into_values().collect() } else { vec![stores.to_vec()] }
+        if sizes.len() == 1 && self.by_disk(stores, stores).first().is_some_and(|alike| alike.len() == stores.len()) {
+            return vec![stores.to_vec()];
+        }
+        zones.values().flat_map(|zone| self.by_disk(zone, stores)).collect()
     }
 
     /// The stores that should lead equal shares: the most welcome ones.
@@ -227,7 +254,10 @@ fn judge_shares(shards: &[Shard], stores: &[&Store], wishes: &Wishes, even: f64)
         Some(format!("store {} has {} {what}; the average of its peers is {average:.0}", off.store_id, count(off)))
     };
     let replicas = wishes.holders(stores).iter().find_map(|group| judge(group, &held, "replicas"));
-    replicas.or_else(|| judge(&wishes.leaders(stores), &led, "leaders"))
+    // A store with a small or full disk has fewer replicas that could lead.
+    replicas.or_else(|| {
+        wishes.by_disk(&wishes.leaders(stores), stores).iter().find_map(|group| judge(group, &led, "leaders"))
+    })
 }
 
 #[cfg(test)]
@@ -264,6 +294,12 @@ mod tests {
             let replica = |store_id| Replica { store_id, role: role(store_id), ..Replica::default() };
             Shard { replicas: [1, 2, 3 + nth % 2].map(replica).into(), ..Shard::default() }
         }));
+        let spacious = Wishes { space_ratios: vec![0.7, 0.8], ..Wishes::default() };
+        for (capacity, available) in [(2, 2), (1, 0)] {
+            let mut stores = stores.clone();
+            stores[..2].iter_mut().for_each(|store| (store.capacity, store.available) = (capacity, available));
+            assert_eq!(judge_shares(&shards, &stores.each_ref(), &spacious, 10.0), None);
+        }
         let judge = |wishes: &Wishes| judge_shares(&shards, &stores.each_ref(), wishes, 10.0).unwrap_or_default();
         let mut wishes = Wishes::default();
         assert!(judge(&wishes).starts_with("store 1 has 12 replicas"));
