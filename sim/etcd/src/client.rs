@@ -30,6 +30,8 @@ pub struct Client {
     keyspace: &'static str,
     /// Whether its calls demand a leader.
     pub needs_leader: bool,
+    /// Without one, each call has its own.
+    connection: Option<Arc<Connection>>,
 }
 
 /// A call that has begun.
@@ -66,7 +68,13 @@ fn broken() -> Status {
 
 impl Client {
     pub(crate) fn new(world: Arc<World>, node: usize, keyspace: &'static str) -> Client {
-        Client { world, node, keyspace, needs_leader: false }
+        Client { world, node, keyspace, needs_leader: false, connection: None }
+    }
+
+    /// This client, with one connection for all calls. Its node must stay alive.
+    pub fn on_one_connection(self) -> Client {
+        let (_, layer) = self.world.state().nodes[self.node].process.clone().expect("the node runs");
+        Client { connection: Some(Arc::new(Connection::new(layer, Box::new(User(self.keyspace))))), ..self }
     }
 
     async fn send(&self, method: &str, body: Body) -> Result<Body, Status> {
@@ -75,7 +83,8 @@ impl Client {
         let request = Request::post(format!("/{package}{method}"))
             .header("content-type", "application/grpc")
             .header("hasleader", self.needs_leader.to_string());
-        let connection = Arc::new(Connection::new(layer, Box::new(User(self.keyspace))));
+        let open = || Arc::new(Connection::new(layer, Box::new(User(self.keyspace))));
+        let connection = self.connection.clone().unwrap_or_else(open);
         let response = connection.respond(request.body(body).expect("the head is valid"));
         let (response, handle) = futures_util::future::abortable(response);
         let _abort = AbortOnDrop(handle);
@@ -85,8 +94,13 @@ impl Client {
 
     /// Calls a method such as `KV/Range`, or `v3lockpb.Lock/Lock` with its package.
     pub async fn call<R: Message + Default>(&self, method: &str, request: &impl Message) -> Result<R, Status> {
+        self.ask(method, request).await?.next().await
+    }
+
+    /// Makes such a call, and does not read its response yet.
+    pub async fn ask(&self, method: &str, request: &impl Message) -> Result<Stream, Status> {
         let body = self.send(method, frame(request).into()).await?;
-        Stream { requests: mpsc::unbounded().0, body, buffer: BytesMut::new() }.next().await
+        Ok(Stream { requests: mpsc::unbounded().0, body, buffer: BytesMut::new() })
     }
 
     /// Begins a streaming call such as `Watch/Watch`.
@@ -113,7 +127,7 @@ impl Client {
     /// Reads a range without filters, in the order of its keys.
     pub async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Status> {
         let asked_at = self.world.state().oracle.revision();
-        let response = self.call("KV/Range", &request).await?;
+        let response = self.ask("KV/Range", &request).await?.only().await?;
         if self.keyspace.is_empty() {
             self.world.state().oracle.judge_range(&request, &response, asked_at);
         }
@@ -169,6 +183,13 @@ impl Stream {
         let _ = self.requests.unbounded_send(frame(request));
     }
 
+    /// The one response of a call that ends well.
+    pub async fn only<R: Message + Default>(mut self) -> Result<R, Status> {
+        let response = self.next().await?;
+        let end = self.body.frame().await.and_then(Result::ok).ok_or_else(broken)?;
+        failure(end.trailers_ref().expect("the call has one response")).map_or(Ok(response), Err)
+    }
+
     /// The next response. Nothing is lost if the future is dropped.
     pub async fn next<R: Message + Default>(&mut self) -> Result<R, Status> {
         loop {
@@ -179,6 +200,8 @@ impl Stream {
             }
             match self.body.frame().await.and_then(Result::ok).ok_or_else(broken)?.into_data() {
                 Ok(data) => self.buffer.extend_from_slice(&data),
+                // Go's gRPC ignores the status then.
+                Err(_) if !self.buffer.is_empty() => return Err(Status::new(Code(13), "unexpected EOF")),
                 Err(frame) => return Err(frame.trailers_ref().and_then(failure).unwrap_or_else(broken)),
             }
         }

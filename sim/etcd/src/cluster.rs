@@ -120,6 +120,11 @@ impl Cluster {
         self.world.state().is_disk_full = is_full;
     }
 
+    /// No access that begins within `time` happens before that is over.
+    pub fn stall_disks(&self, time: Duration) {
+        self.world.state().stalled_until = Some(self.now() + time);
+    }
+
     fn process(&self, node: usize) -> Option<NodeHandle> {
         self.world.state().nodes[node].process.as_ref().map(|(process, _)| process.clone())
     }

@@ -61,6 +61,12 @@ impl Host for Node {
         false
     }
 
+    fn has_waited_for_disks(&self, _: &[u8], period: Duration) -> bool {
+        let state = self.world.state();
+        let is_recent = state.stalled_until.is_some_and(|end| self.world.now() < end + period);
+        is_recent && !state.nodes[self.place].is_isolated
+    }
+
     fn is_stopping(&self) -> bool {
         false
     }

@@ -127,6 +127,8 @@ pub(crate) struct State {
     pub fates: Fates,
     pub rng: Rng,
     pub is_disk_full: bool,
+    /// The end of the last stall of all disks.
+    pub stalled_until: Option<Duration>,
     /// The number of the last restore from snapshots.
     pub restored: u64,
     /// The number of recoveries from a lost majority.
@@ -156,6 +158,7 @@ impl World {
             fates: Box::new(|_| Fate::Pass),
             rng: Rng::new(setup.seed),
             is_disk_full: false,
+            stalled_until: None,
             restored: 0,
             recoveries: 0,
         };
@@ -196,8 +199,9 @@ impl World {
             }
         };
         let (sender, answer) = oneshot::channel();
+        let stall = self.state().stalled_until.map_or(Duration::ZERO, |end| end.saturating_sub(self.now()));
         self.network.spawn(async move {
-            sleep(there).await;
+            sleep(there + stall).await;
             let outcome = work.await;
             sleep(back).await;
             // The sender may have given up.

@@ -1,6 +1,6 @@
 //! Ends a lasting call whose user, deadline or leader is gone.
 
-use std::time::Duration;
+use std::{pin::pin, time::Duration};
 
 use matrixkv_base::types::Instant;
 
@@ -41,7 +41,10 @@ pub(crate) async fn guard(session: &Session, wishes: Wishes) -> Result<(), Statu
         if wishes.needs_leader {
             let mirror = session.mirror();
             if host.now().since(mirror.confirmed()) > HEAD_AGE_MAX {
-                host.within(host.patience(LEADER_WITHIN).saturating_sub(mirror.unanswered_for()), mirror.sync()).await;
+                let mut sync = pin!(mirror.sync());
+                while host.within(CHECK_EVERY, &mut sync).await.is_none() {
+                    demand_leader(mirror)?;
+                }
             }
             demand_leader(mirror)?;
         }
@@ -52,6 +55,12 @@ pub(crate) async fn guard(session: &Session, wishes: Wishes) -> Result<(), Statu
 /// has ended does not wait at the same node again. A quick refusal, such as one for overload, counts only if it lasts.
 pub(crate) fn demand_leader(mirror: &Mirror) -> Result<(), Status> {
     let host = mirror.host();
-    let is_out_of_touch = host.is_cut_off() || mirror.unanswered_for() >= host.patience(LEADER_WITHIN);
-    if is_out_of_touch { Err(Status::NO_LEADER) } else { Ok(()) }
+    let (unanswered, is_cut_off) = (mirror.unanswered_for(), host.is_cut_off());
+    if unanswered < CHECK_EVERY && !is_cut_off {
+        return Ok(());
+    }
+    let patience = host.patience(LEADER_WITHIN);
+    // No other node could read the head then. The host needs some time to find that out, so it is asked early.
+    let is_stall = host.has_waited_for_disks(&mirror.rows.head(), patience);
+    if (is_cut_off || unanswered >= patience) && !is_stall { Err(Status::NO_LEADER) } else { Ok(()) }
 }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use matrixkv_base::probe::probe;
 use prost::{Message, encoding::message};
 
-use super::{json, outbound::Outbound};
+use super::{backlog::Backlog, json, outbound::Outbound};
 use crate::{
     format::{
         Cause, Error, Status,
@@ -81,6 +81,11 @@ pub(crate) async fn read(
 }
 
 impl LongList {
+    /// The bytes of its keys in the message of gRPC.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     /// Sends the whole answer. `opening` is the framed response without the keys, and the order of fields is free.
     pub async fn send(&self, mirror: &Mirror, opening: Bytes, is_json: bool, out: &Outbound) -> Result<(), Status> {
         probe!(Etcd, "a long etcd list is sent in pieces");
@@ -98,7 +103,7 @@ impl LongList {
         let mut listing = Listing::new(&draft, &self.request, self.keys);
         let (mut keys, mut bytes) = (0, 0);
         while keys < self.keys {
-            let permit = wait_for_memory(mirror).await;
+            let permit = wait_for_memory(mirror, &out.backlog).await;
             let page = next_page(mirror, &mut listing, || {}).await?;
             let page_bytes: usize = page.iter().flatten().map(|kv| message::encoded_len(KVS_FIELD, kv)).sum();
             bytes += page_bytes;
@@ -137,6 +142,7 @@ async fn next_page(
         match listing.next().await {
             Err(why) if is_passing(&why) && listing.count > 0 && host.now() < deadline => {
                 if why.is(Cause::NoMemory) {
+                    mirror.shared.note_shortage();
                     free_memory();
                 }
                 host.sleep(PAUSE).await;
@@ -147,13 +153,14 @@ async fn next_page(
 }
 
 /// The memory for a piece. The connections that do not read their answers are closed in the end, which frees it.
-async fn wait_for_memory(mirror: &Mirror) -> Permit<'static> {
+async fn wait_for_memory(mirror: &Mirror, backlog: &Backlog) -> Permit<'static> {
+    // In base64 a page is a third longer.
+    let bytes = mirror.limits().part_bytes / 2 * 3;
+    let room = backlog.room(bytes).await;
     loop {
-        // In base64 a page is a third longer.
-        if let Some(permit) = mirror.shared.memory_for_events(mirror.limits().part_bytes / 2 * 3) {
-            return permit;
+        if let Some(permit) = mirror.shared.memory(Pool::Events, bytes) {
+            return Box::new((room, permit));
         }
-
         mirror.host().sleep(PAUSE).await;
     }
 }

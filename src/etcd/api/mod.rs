@@ -4,6 +4,7 @@
 mod backlog;
 pub mod client;
 mod election;
+mod filler;
 mod guard;
 mod inbound;
 pub mod json;

@@ -53,7 +53,8 @@ enum Single {
 impl Connection {
     /// A connection from `peer`.
     pub fn new(layer: Arc<Layer>, peer: Box<dyn Peer>) -> Connection {
-        Connection { layer, peer, backlog: Arc::default() }
+        let backlog = Arc::new(Backlog::new(&layer.shared.limits));
+        Connection { layer, peer, backlog }
     }
 
     /// Resolves when the connection must be closed, because its client does not read.
@@ -141,7 +142,9 @@ impl Connection {
         }
         let response = match self.single(headers, route, requests, wishes).await? {
             // A write has happened by now, so its client must not hear that it was refused.
-            Single::Whole(response) => self.finish(response, wishes, Pool::Answers).ok_or(Status::TIMED_OUT)?,
+            Single::Whole(response) => {
+                self.count(wanted_form(response, wishes), Pool::Answers).ok_or(Status::TIMED_OUT)?
+            }
             Single::Finished(response) => response,
             Single::InPieces(session, work) => {
                 return Ok(with_type(content_type, streams::begin(session, *work, wishes, self.backlog.clone())?));
@@ -154,19 +157,13 @@ impl Connection {
         Ok(with_type(content_type, Body::new(StreamBody::new(stream::iter(frames)))))
     }
 
-    /// Makes a framed response ready to be sent, if `pool` has the memory to keep it until its client has read it.
-    fn finish(&self, mut response: Bytes, wishes: Wishes, pool: Pool) -> Option<Bytes> {
-        let host = &self.layer.shared.host;
-        if let Some(fields) = wishes.json {
-            let mut text = Vec::new();
-            json::write(&response[PREFIX_BYTES..], fields, &mut text);
-            response = text.into();
-        }
+    /// Makes a response ready to be sent, if `pool` has the memory to keep it until its client has read it.
+    fn count(&self, response: Bytes, pool: Pool) -> Option<Bytes> {
         if response.len() <= Budget::UNCOUNTED {
             return Some(response);
         }
-        let permit = host.memory(pool, response.len())?;
-        Some(self.backlog.track(holding(response, permit), host.now()))
+        let permit = self.layer.shared.memory(pool, response.len())?;
+        Some(self.backlog.track(holding(response, permit), self.layer.shared.host.now()))
     }
 
     /// Answers a call with one request.
@@ -219,23 +216,41 @@ impl Connection {
         if route.method != Method::Range {
             return session.call(route, request).await.map(Single::Whole);
         }
-        let mut deadline = None;
+        let (mut deadline, mut room) = (None, None);
         loop {
             let Ranged { response, pool, long } = session.range(route, request.clone()).await?;
             if let Some(list) = long {
                 drop(in_flight);
                 return Ok(Single::InPieces(session, Box::new(Work::List(response, Box::new(list)))));
             }
-            // A response that waited for its memory would not be counted meanwhile, so it is read again.
-            if let Some(response) = self.finish(response, wishes, pool) {
+            let response = wanted_form(response, wishes);
+            let bytes = response.len();
+            if bytes <= Budget::UNCOUNTED {
                 return Ok(Single::Finished(response));
             }
-            if host.now() >= *deadline.get_or_insert(host.now() + session.patience) {
+            // A response that waited for its memory would not be counted meanwhile, so it is read again.
+            match room.take().or_else(|| self.backlog.try_room(bytes)) {
+                Some(room) => match self.count(holding(response, Box::new(room)), pool) {
+                    Some(response) => return Ok(Single::Finished(response)),
+                    None => host.sleep(MEMORY_PAUSE).await,
+                },
+                None => drop(response),
+            }
+            let left = deadline.get_or_insert(host.now() + session.patience).since(host.now());
+            room = host.within(left, self.backlog.room(bytes)).await.filter(|_| !left.is_zero());
+            if room.is_none() {
                 return Err(Status::TOO_MANY_REQUESTS);
             }
-            host.sleep(MEMORY_PAUSE).await;
         }
     }
+}
+
+/// A framed response as it is, or as JSON.
+fn wanted_form(response: Bytes, wishes: Wishes) -> Bytes {
+    let Some(fields) = wishes.json else { return response };
+    let mut text = Vec::new();
+    json::write(&response[PREFIX_BYTES..], fields, &mut text);
+    text.into()
 }
 
 fn is_grpc(headers: &HeaderMap) -> bool {

@@ -11,6 +11,7 @@ use tokio::sync::mpsc;
 
 use super::{
     backlog::Backlog,
+    filler::Filler,
     guard::{Wishes, guard},
     inbound::Inbound,
     json,
@@ -45,6 +46,10 @@ pub(crate) fn begin(session: Session, work: Work, wishes: Wishes, backlog: Arc<B
     let (sender, mut receiver) = mpsc::channel(1);
     let out = Outbound { sender, session: session.clone(), backlog };
     let is_one_document = wishes.json.is_some() && matches!(work, Work::List(..));
+    let mut filler = match &work {
+        Work::List(opening, list) if !is_one_document => Some(Filler::new(opening.len() + list.bytes())),
+        _ => None,
+    };
     let run = async move {
         let _place = place;
         let work = async {
@@ -73,7 +78,11 @@ pub(crate) fn begin(session: Session, work: Work, wishes: Wishes, backlog: Arc<B
         if has_ended {
             return None.into();
         }
-        receiver.poll_recv(context).map(|item| {
+        let item = match &mut filler {
+            Some(filler) => filler.poll(|| receiver.poll_recv(context)),
+            None => receiver.poll_recv(context),
+        };
+        item.map(|item| {
             has_ended = !matches!(item, Some(Ok(_)));
             // The status of its head is sent, so only a body that breaks off tells the client of a failure.
             if is_one_document { item.map(|piece| piece.map(Frame::data)) } else { frame_of(item, wishes.json).map(Ok) }

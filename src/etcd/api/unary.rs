@@ -59,6 +59,7 @@ impl Session {
                 Err(why)
                     if why.is(Cause::NoMemory) && host.now() < *deadline.get_or_insert(host.now() + self.patience) =>
                 {
+                    self.mirror().shared.note_shortage();
                     host.sleep(MEMORY_PAUSE).await;
                 }
                 outcome => return outcome,

@@ -43,6 +43,8 @@ pub trait Host: Send + Sync + 'static {
     fn stopped(&self) -> BoxFuture<'_, ()>;
     /// Whether no shard has answered this node for longer than an election takes.
     fn is_cut_off(&self) -> bool;
+    /// Whether the shard of `key` has lacked its majority within the last `period`, and only because disks stood still.
+    fn has_waited_for_disks(&self, key: &[u8], period: Duration) -> bool;
     /// Whether the node has begun to shut down. It may still serve until [`Self::stopped`].
     fn is_stopping(&self) -> bool;
     /// Fails if a load balancer should send no requests to this node.

@@ -35,8 +35,8 @@ pub(crate) struct Shared {
     keyspaces: AtomicUsize,
     /// One for each watcher.
     watchers: Arc<Semaphore>,
-    /// Counts the times that a watcher has found no memory for its events.
-    refused_events: AtomicU64,
+    /// Counts the times that an answer or an event has found no memory.
+    shortages: AtomicU64,
     /// One for each streaming call.
     streams: Arc<Semaphore>,
     /// One for each read of the log from the cluster, whose answer has up to a page.
@@ -56,7 +56,7 @@ impl Shared {
             storage,
             keyspaces: 0.into(),
             watchers: Arc::new(Semaphore::new(limits.watchers)),
-            refused_events: 0.into(),
+            shortages: 0.into(),
             streams: Arc::new(Semaphore::new(limits.watchers)),
             log_readers: Semaphore::new(LOG_READERS),
             page_bytes: Arc::new(Semaphore::new(
@@ -101,18 +101,23 @@ impl Shared {
         self.page_bytes.clone()
     }
 
-    /// Takes memory for a stream. A refusal is counted, so that connections which do not read are closed sooner.
-    pub fn memory_for_events(&self, bytes: usize) -> Option<Permit<'static>> {
-        let permit = self.host.memory(Pool::Events, bytes);
+    /// Takes memory for a response.
+    pub fn memory(&self, pool: Pool, bytes: usize) -> Option<Permit<'static>> {
+        let permit = self.host.memory(pool, bytes);
         if permit.is_none() {
-            self.refused_events.fetch_add(1, SeqCst);
+            self.note_shortage();
         }
         permit
     }
 
-    /// The number of those refusals so far.
-    pub fn refused_events(&self) -> u64 {
-        self.refused_events.load(SeqCst)
+    /// A call has found no memory, so connections which do not read are closed sooner.
+    pub fn note_shortage(&self) {
+        self.shortages.fetch_add(1, SeqCst);
+    }
+
+    /// The number of those calls so far.
+    pub fn shortages(&self) -> u64 {
+        self.shortages.load(SeqCst)
     }
 
     /// The user who is known to have inherited the keyspace of the time without users.

@@ -26,7 +26,7 @@ use crate::{
         proto::{DELETE, PUT, WatchCreateRequest, WatchResponse, key_range},
         rows::Head,
     },
-    host::holding,
+    host::{Pool, holding},
     mvcc::{Listener, Mirror},
 };
 
@@ -249,7 +249,7 @@ impl<'a> Stream<'a> {
                     }
                     // The rows in memory are bounded, but their parts are not, so that memory is granted before they are read.
                     let staged = watcher.staged_bytes(mirror, &batches);
-                    let granted = (staged > 0).then(|| mirror.shared.memory_for_events(staged));
+                    let granted = (staged > 0).then(|| mirror.shared.memory(Pool::Events, staged));
                     if matches!(granted, Some(None)) {
                         has_all = false;
                         break;
@@ -264,7 +264,8 @@ impl<'a> Stream<'a> {
                     if responses.events > 0 {
                         let enough =
                             granted.flatten().filter(|_| responses.bytes <= staged && staged <= 2 * responses.bytes);
-                        let Some(permit) = enough.or_else(|| mirror.shared.memory_for_events(responses.bytes)) else {
+                        let Some(permit) = enough.or_else(|| mirror.shared.memory(Pool::Events, responses.bytes))
+                        else {
                             probe!(Etcd, "an etcd watcher finds no memory for its events");
 
                             has_all = false;

@@ -16,6 +16,7 @@ mod progress;
 mod proposal;
 pub mod routing;
 mod sequencer;
+mod trimmer;
 mod writer;
 
 pub(crate) use self::writer::Writer;

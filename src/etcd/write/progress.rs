@@ -1,4 +1,4 @@
-//! The part of the log that is committed and not applied yet.
+//! The part of the log that is committed and not applied yet, and the part that may be removed.
 
 use std::{
     collections::VecDeque,
@@ -12,13 +12,15 @@ use crate::{
     mvcc::{Batch, Mirror},
 };
 
-/// What a sequencer and its applier know of each other.
+/// What a sequencer, its applier and its trimmer know of each other.
 pub(crate) struct Progress {
     state: Mutex<State>,
     /// Notified after each commit.
     committed: Notify,
     /// Notified when enough has gathered.
     hurry: Notify,
+    /// Notified when there are rows to remove.
+    has_garbage: Notify,
     /// Bytes of the log after the mark at which writes wait. The tail has room for twice as many.
     lag_max: usize,
     part_bytes: usize,
@@ -31,6 +33,8 @@ struct State {
     /// The last revision and the bytes of each commit that is not applied.
     unapplied: VecDeque<(i64, usize)>,
     lag: usize,
+    /// The history before this revision is gone.
+    trimmed: i64,
     /// Parts that no log row can name any more.
     abandoned: Vec<Abandoned>,
 }
@@ -39,6 +43,11 @@ impl State {
     fn add(&mut self, revision: i64, bytes: usize) {
         self.unapplied.push_back((revision, bytes));
         self.lag += bytes;
+    }
+
+    fn next_trim(&self) -> Option<i64> {
+        // The mark of the head counts, since a successor and other nodes begin there.
+        Some(self.head.compacted.min(self.head.applied)).filter(|bound| *bound > self.trimmed)
     }
 }
 
@@ -57,13 +66,14 @@ impl Progress {
             applied: head.applied,
             unapplied: VecDeque::new(),
             lag: 0,
-
+            trimmed: 1,
             abandoned: Vec::new(),
         };
         let progress = Progress {
             state: Mutex::new(state),
             committed: Notify::new(),
             hurry: Notify::new(),
+            has_garbage: Notify::new(),
             lag_max: mirror.tail_bytes().div_ceil(2).max(1),
             part_bytes: mirror.limits().part_bytes,
         };
@@ -127,12 +137,16 @@ impl Progress {
         if state.lag >= self.lag_max / 4 {
             self.hurry.notify_one();
         }
+        if state.next_trim().is_some() {
+            self.has_garbage.notify_one();
+        }
         self.committed.notify_one();
     }
 
     /// `head` has followed a head with the same revision, so the earlier attempts at that revision have failed.
     pub fn abandon_parts(&self, head: &Head) {
         self.lock().abandoned.push(Abandoned { revision: head.revision, commits: head.commits });
+        self.has_garbage.notify_one();
     }
 
     /// The first attempts whose parts are still to be removed.
@@ -142,6 +156,25 @@ impl Progress {
 
     pub fn forget_abandoned(&self) {
         self.lock().abandoned.remove(0);
+    }
+
+    /// The history before this revision is gone.
+    pub fn trimmed(&self) -> i64 {
+        self.lock().trimmed
+    }
+
+    /// A later revision, if the history before it may go.
+    pub fn next_trim(&self) -> Option<i64> {
+        self.lock().next_trim()
+    }
+
+    pub fn note_trimmed(&self, bound: i64) {
+        self.lock().trimmed = bound;
+    }
+
+    /// Resolves when more history may go, or when parts were abandoned.
+    pub async fn until_garbage(&self) {
+        self.has_garbage.notified().await;
     }
 
     /// The head that was committed last.

@@ -29,6 +29,7 @@ use super::{
     lessor,
     life::Room,
     proposal::Proposal,
+    trimmer::Trimmer,
     writer::Writer,
 };
 use crate::{
@@ -75,6 +76,7 @@ async fn run(writer: Arc<Writer>) {
                 why = sequencer.serve(&mut jobs) => why,
                 never = lessor::watch_for_outages(&writer, name) => match never {},
                 never = applier.run() => match never {},
+                never = Trimmer::new(&writer.mirror, name, &progress).run() => match never {},
             }
         }
         Err(why) => why,

@@ -57,6 +57,10 @@ impl<E: Env> Host for NodeHost<E> {
         self.front.status.is_cut_off()
     }
 
+    fn has_waited_for_disks(&self, key: &[u8], period: Duration) -> bool {
+        self.router.has_waited_for_disks(key, period)
+    }
+
     fn is_stopping(&self) -> bool {
         self.front.status.is_stopping()
     }

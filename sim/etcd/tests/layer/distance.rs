@@ -90,3 +90,33 @@ fn a_keyspace_in_many_shards_takes_as_many_writes_as_in_one() {
     let counts = [1, 16, 200].map(revisions_in);
     assert!(counts.iter().all(|count| *count * 10 >= counts[0] * 9), "{counts:?}");
 }
+
+#[test]
+fn a_compaction_costs_what_it_removes() {
+    const SHARDS: i64 = 200;
+    // Writes wait as soon as the applier pauses for a second.
+    run_with(with_threshold(("etcd-tail-bytes", 4000)), async |cluster| {
+        let client = cluster.client(0);
+        (1..=SHARDS).for_each(|revision| cluster.rows(|stored| stored.split(layout().log(revision))));
+        while client.put("a", "", 0).await.unwrap() < SHARDS {}
+        let compact = async || {
+            applied(cluster).await;
+            let (revision, began) = (cluster.head().revision, cluster.now());
+            client.compact(revision).await.unwrap();
+            while has_row(cluster, &layout().log(revision - 1)) {
+                assert!(round_trips(cluster, client.put("a", "", 0)).await < 20, "a write waits");
+            }
+            cluster.now() - began
+        };
+        let first = compact().await;
+        assert!(first < secs(3) + 15 * SHARDS as u32 * Setup::default().round_trip, "{first:?}");
+        // All of these shards are empty now.
+        let second = compact().await;
+        assert!(second < secs(3) + 50 * Setup::default().round_trip, "{second:?}");
+        // A successor has to pass them once.
+        cluster.elect(1, &[]);
+        until(cluster, "the sequencer moves", || cluster.sequencer() == Some(1)).await;
+        while client.put("a", "", 0).await.is_err() {}
+        compact().await;
+    });
+}

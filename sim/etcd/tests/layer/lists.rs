@@ -27,3 +27,36 @@ fn lists_wait_for_memory_and_leave_some_to_a_get_of_another_keyspace() {
         assert_eq!(lists, vec![Ok(9); 60]);
     });
 }
+
+#[test]
+fn a_client_that_does_not_read_its_lists_holds_up_no_other() {
+    // The lists of the second round are long.
+    for keys in [9, 50] {
+        run_with(small_memory(), async |cluster| {
+            let (frozen, other) = (cluster.user(0, "frozen").on_one_connection(), cluster.user(0, "other"));
+            for (number, client) in (0..keys).flat_map(|number| [(number, &frozen), (number, &other)]) {
+                client.put(&format!("key/{number}"), &"v".repeat(100 << 10), 0).await.unwrap();
+            }
+            let request = prefix("key/");
+            let _unread = join_all((0..20).map(|_| frozen.ask("KV/Range", &request))).await;
+            sleep(secs(1)).await;
+            let list = timeout(secs(1), other.range(prefix("key/"))).await.expect("the list waits");
+            assert_eq!(list.map(|list| list.kvs.len()), Ok(keys));
+        });
+    }
+}
+
+#[test]
+fn a_long_list_that_a_compaction_overtakes_says_so() {
+    run_with(with_threshold(SMALL_PARTS), async |cluster| {
+        let client = cluster.client(0);
+        for number in 0..20 {
+            client.put(&format!("key/{number}"), &"v".repeat(100), 0).await.unwrap();
+        }
+        let list = client.ask("KV/Range", &prefix("key/")).await.unwrap();
+        client.delete("key/").await.unwrap();
+        client.compact(client.put("other", "", 0).await.unwrap()).await.unwrap();
+        sleep(secs(20)).await;
+        assert_eq!(list.only::<RangeResponse>().await.err(), Some(Status::COMPACTED));
+    });
+}

@@ -35,3 +35,23 @@ fn progress_follows_all_events() {
         assert_eq!(events, 9);
     });
 }
+
+#[test]
+fn a_stall_of_all_disks_ends_a_watch_only_on_a_node_that_is_cut_off() {
+    run(async |cluster| {
+        cluster.client(0).put("other", "", 0).await.unwrap();
+        let demanding = async |node| {
+            let mut client = cluster.client(node);
+            client.needs_leader = true;
+            watch(&client, "a", 0).await
+        };
+        let (mut sound, mut cut_off) = join(demanding(1), demanding(2)).await;
+        cluster.stall_disks(secs(12));
+        cluster.isolate(2, true);
+        let end = timeout(secs(5), cut_off.next::<WatchResponse>()).await.unwrap();
+        assert_eq!(end.err(), Some(Status::NO_LEADER));
+        sleep(secs(12)).await;
+        cluster.client(0).put("a", "", 0).await.unwrap();
+        assert_eq!(sound.next::<WatchResponse>().await.map(|response| response.events.len()), Ok(1));
+    });
+}

@@ -1,0 +1,81 @@
+//! Completes the one message of a long list that has failed on its way. Go's gRPC reports a message that ends early as
+//! `Internal: unexpected EOF`, whatever trailers or reset follow, and etcd's client never retries that. After a whole
+//! message it reports the status.
+
+use std::task::{Poll, ready};
+
+use bytes::Bytes;
+
+use crate::format::Status;
+
+/// The field `more = true`, again and again. So even a client that ignored the status would know that keys are missing.
+static MORE: [[u8; 2]; 8 << 10] = [[0x18, 1]; 8 << 10];
+/// The same field with an odd length.
+const MORE_IN_THREE_BYTES: &[u8] = &[0x18, 0x81, 0];
+
+/// A piece of a message, a failure, or with `None` the end of the call.
+type Item = Option<Result<Bytes, Status>>;
+
+/// Counts the pieces of a message. Each must end where a field ends.
+pub(super) struct Filler {
+    bytes: usize,
+    unsent: usize,
+    failure: Option<Status>,
+}
+
+impl Filler {
+    /// For a framed message of so many bytes.
+    pub fn new(bytes: usize) -> Filler {
+        Filler { bytes, unsent: bytes, failure: None }
+    }
+
+    /// The next item of the list. Its failure comes after the rest of the message.
+    pub fn poll(&mut self, poll_list: impl FnOnce() -> Poll<Item>) -> Poll<Item> {
+        if self.failure.is_none() {
+            self.failure = match ready!(poll_list()) {
+                Some(Ok(piece)) => return Poll::Ready(self.send(piece)),
+                Some(Err(status)) => Some(status),
+                None if self.unsent == 0 => return Poll::Ready(None),
+                // Its task was dropped, and a filled message must never count as the answer.
+                None => Some(Status::STOPPED),
+            };
+        }
+        if self.unsent == 0 || self.unsent == self.bytes {
+            return Poll::Ready(self.failure.clone().map(Err));
+        }
+        let fields = if self.unsent.is_multiple_of(2) { MORE.as_flattened() } else { MORE_IN_THREE_BYTES };
+        Poll::Ready(self.send(Bytes::from_static(&fields[..fields.len().min(self.unsent)])))
+    }
+
+    fn send(&mut self, piece: Bytes) -> Item {
+        self.unsent -= piece.len();
+        Some(Ok(piece))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message;
+
+    use super::*;
+    use crate::format::proto::RangeResponse;
+
+    #[test]
+    fn a_list_that_ends_early_is_a_whole_message_and_a_failure() {
+        let opening = RangeResponse { count: 9, ..RangeResponse::default() }.encode_to_vec();
+        for (missing, end) in [(7, Some(Status::COMPACTED)), (40_000, Some(Status::COMPACTED)), (40_001, None)] {
+            let mut filler = Filler::new(opening.len() + missing);
+            let mut items = [Ok(opening.clone().into())].into_iter().chain(end.clone().map(Err));
+            let mut message = Vec::new();
+            let status = loop {
+                match filler.poll(|| Poll::Ready(items.next())) {
+                    Poll::Ready(Some(Ok(piece))) => message.extend(piece),
+                    Poll::Ready(Some(Err(status))) => break status,
+                    _ => panic!("it has no failure"),
+                }
+            };
+            assert_eq!((message.len(), status), (opening.len() + missing, end.unwrap_or(Status::STOPPED)));
+            assert!(RangeResponse::decode(&message[..]).unwrap().more);
+        }
+    }
+}
