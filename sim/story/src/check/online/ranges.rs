@@ -132,9 +132,10 @@ impl Ranges {
     /// first, for the keys that were split off, and then the shard goes on with another one.
     fn saves_other_half(&self, shards: &Shards, key: ReplicaKey, shard: &Shard) -> bool {
         let lost = shards.lost_voters(shard);
+        // The recovery applies the rest of its log first, which may change its members.
         let is_source = |(node, epoch, range): &(usize, Epoch, KeyRange)| {
             *node == key.0
-                && shards.epoch_of(key) == Some(*epoch)
+                && shards.epoch_of(key).is_some_and(|own| own.version == epoch.version)
                 && range.covers(&shard.range)
                 && *range != shard.range
         };
