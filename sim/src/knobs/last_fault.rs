@@ -18,23 +18,26 @@ pub enum LastFault {
     Stop,
     /// It loses power for good.
     PowerLoss,
+    /// Its disk hangs for a while, and its process runs on.
+    HungDisk,
 }
 
 impl LastFault {
     /// Every trial loses a node in the end. In every second one a fault that passes comes before.
     pub(super) fn draw(seed: u64) -> Vec<LastFault> {
-        use LastFault::{Isolate, Kill, Pause, PowerLoss, Stop};
+        use LastFault::{HungDisk, Isolate, Kill, Pause, PowerLoss, Stop};
         let mut rng = seeded_rng(seed, "last faults");
         let passing = pick(&mut rng, &[None, None, Some(Isolate), Some(Pause)]);
-        passing.into_iter().chain([pick(&mut rng, &[Kill, Stop, PowerLoss])]).collect()
+        let lasting = pick(&mut rng, &[Kill, Stop, PowerLoss]);
+        passing.map(|fault| pick(&mut rng, &[fault, fault, HungDisk])).into_iter().chain([lasting]).collect()
     }
 
     /// Whether the node returns.
     pub fn passes(self) -> bool {
-        matches!(self, LastFault::Isolate | LastFault::Pause)
+        matches!(self, LastFault::Isolate | LastFault::Pause | LastFault::HungDisk)
     }
 
-    /// Whether the other nodes notice nothing but silence.
+    /// Whether its followers notice nothing but silence.
     pub fn is_silent(self) -> bool {
         !matches!(self, LastFault::Kill | LastFault::Stop)
     }
@@ -47,6 +50,7 @@ impl LastFault {
             LastFault::Kill => "kill",
             LastFault::Stop => "stop",
             LastFault::PowerLoss => "power-loss",
+            LastFault::HungDisk => "hung-disk",
         }
     }
 }

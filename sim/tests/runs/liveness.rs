@@ -140,3 +140,17 @@ pub fn a_killed_leader_is_replaced_before_a_time_out() {
 pub fn a_node_that_stops_hands_over() {
     ends_with(63, LastFault::Stop);
 }
+
+/// Nodes without the replica still reach the old leader's node, whose disk hangs. They must leave it after one election,
+/// at all of its shards. Aims at the bounds in time.
+#[test]
+#[ignore = "long: run by `.ci/run`"]
+fn a_hung_disk_among_five_nodes_costs_one_election() {
+    let knobs = Knobs { clients: 2, think_max: millis(500), keys: 20, shards: 20, replicas: 3, ..everywhere(64) };
+    let fast = (Duration::from_micros(50), Duration::from_micros(300));
+    let (links, usual) = (Links { latency: fast, ..knobs.links }, Knobs::usual());
+    let knobs =
+        Knobs { request_deadline: secs(5), disk_stall_max: usual.disk_stall_max, quiet_after_ticks: 2, ..knobs };
+    let knobs = Knobs { last_faults: vec![LastFault::HungDisk], links, disk_latency: fast, ..knobs };
+    at_least(&must_hold(knobs, Plan::empty(secs(12))), "failovers after hung-disk in ms", 1);
+}

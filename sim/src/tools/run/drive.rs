@@ -124,6 +124,10 @@ async fn end(world: &World, plan: &Plan, workloads: &mut Running) {
         // The fault stays, so the nodes need not stop in time, and their files may be damaged.
         return trial::endure(world, fault).await;
     }
+    // The bounds of a trial count on the settings of its knobs.
+    if !plan.is_trial(world.knobs()) && !trial::displace_replicas(world).await {
+        return;
+    }
     // A shard that has lost a voter before, or that has fewer than three, cannot spare one.
     if !world.is_incomplete()
         && world.fewest_replicas() >= 3

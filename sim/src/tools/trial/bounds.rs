@@ -62,3 +62,8 @@ pub fn service_bound(knobs: &Knobs, fault: LastFault) -> Duration {
     let silence = (knobs.request_deadline / 4).min(READ_TRY_MAX) * 2 + knobs.election_timeout();
     if fault.is_silent() { found + silence } else { found }
 }
+
+/// The time that a scan takes for so many shards without a fault: a read of each, which its leader confirms.
+pub fn scan_time(knobs: &Knobs, shards: usize) -> Duration {
+    step(knobs) * 4 * shards as u32
+}

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use madsim::time::sleep;
 use matrixkv::env::Env;
+use serde_json::Value;
 
 use crate::{
     cluster::{
@@ -84,6 +85,16 @@ pub(super) async fn demand_not_ready(world: &World, node: usize) -> Result<(), S
         sleep(AGAIN).await;
     }
     Ok(())
+}
+
+/// No shard serves through a node that has been cut off for long, so its list of shards must show no leader.
+pub(super) async fn demand_no_leader_shown(world: &World, node: usize) -> Result<(), String> {
+    let called = Call::get("/shards").to(world, node).await;
+    let is_unserved = |shard: &Value| {
+        shard["unserved"].is_string() && elements(&shard["replicas"]).iter().all(|replica| replica["role"] != "L")
+    };
+    let is_right = called.status() == Some(200) && elements(&called.json()["shards"]).iter().all(is_unserved);
+    if is_right { Ok(()) } else { Err(format!("it answers /shards with {called}")) }
 }
 
 /// A node that is cut off must come to refuse connections to its Redis port, or clients of Sentinel stay on it.

@@ -3,9 +3,9 @@
 
 use std::{collections::BTreeMap, pin::pin, time::Duration};
 
-use futures_util::future::{join, join3, select};
+use futures_util::future::{join, join3, select, try_join_all};
 use madsim::time::sleep;
-use matrixkv::types::ShardId;
+use matrixkv::types::{ClusterVersion, ShardId};
 
 use super::{
     bounds,
@@ -15,8 +15,8 @@ use super::{
 };
 use crate::{
     check::{Invariant, Leadership},
-    cluster::{Cluster, probe},
-    fault::{Isolate, Kill, Meanwhile, OldMessages, Pause, PowerLoss, Restart},
+    cluster::{Cluster, call::Call, probe},
+    fault::{DiskStall, Isolate, Kill, Meanwhile, OldMessages, Pause, PowerLoss, Restart},
     knobs::{LastFault, Links, seeded_rng},
     nemesis::{Nemesis, Tasks},
     plan::Plan,
@@ -67,6 +67,8 @@ pub(crate) async fn lose_leaders(world: &World, plan: &Plan) -> Option<usize> {
         wait_for_settled_leaders(world).await;
         let target = if rng.chance(0.2) { Target::ProphetLeader } else { Target::Leader(rng.below(64)) };
         let node = world.resolve(target)?;
+        // An older node does not say that its disk hangs.
+        let has_bounds = has_bounds && (fault != LastFault::HungDisk || knobs.all_know(ClusterVersion::STALLS));
         let trial = Trial { world: world.clone(), prober: prober.clone(), fault, node, has_bounds };
         if let Err(why) = world.watcher().spawn(trial.run()).await.expect("it does not panic") {
             let message = format!("after one {} of node{node} in a whole cluster, {why}", fault.name());
@@ -107,7 +109,10 @@ impl Trial {
         let nemesis = Tasks::start(world, plan.faults_of(false), world.now());
         if self.has_bounds {
             self.demand_failover(led).await?;
-            self.demand_diagnosis().await?;
+            // A node with nothing to write has no trouble with its hung disk.
+            if self.fault != LastFault::HungDisk {
+                self.demand_diagnosis().await?;
+            }
         } else {
             sleep(world.knobs().election_timeout() * 4).await;
         }
@@ -139,10 +144,27 @@ impl Trial {
             LastFault::Kill => plan.with(now, Kill { node, down: FOR_GOOD }),
             LastFault::Stop => plan.with(now, Restart { node, down: FOR_GOOD }),
             LastFault::PowerLoss => plan.with(now, PowerLoss { node, down: FOR_GOOD }),
+            LastFault::HungDisk => plan.with(now, DiskStall { node, lasts: FOR_GOOD }),
         }
     }
 
-    /// The others name the node, and one that is cut off is not ready and closes its Redis port.
+    /// Scans all shards through `node`, once the prober's writes have stopped the store with the hung disk. The scan meets
+    /// that store in one shard after the other, and must not wait at each.
+    async fn scan(&self, node: usize, until: Duration) -> Result<Served, String> {
+        let (world, began, words) = (&self.world, self.world.now(), format!("a scan through node{node}"));
+        sleep(world.knobs().election_timeout() / 2).await;
+        while Call::get("/scan").to(world, node).await.status() != Some(200) {
+            if world.now() >= until {
+                return Err(format!("{words} is not served"));
+            }
+            sleep(GLANCE).await;
+        }
+        // The bound is for one shard.
+        let at = world.now().saturating_sub(bounds::scan_time(world.knobs(), world.model().shards.count()));
+        Ok(Served { words, at: at.max(began), unanswered: Duration::ZERO })
+    }
+
+    /// The others name the node, and one that is cut off is not ready, closes its Redis port and shows no leader.
     async fn demand_diagnosis(&self) -> Result<(), String> {
         let (world, node) = (&self.world, self.node);
         let asked = (node + 1 + world.knobs().seed as usize % (world.knobs().nodes - 1)) % world.knobs().nodes;
@@ -150,6 +172,7 @@ impl Trial {
         if self.fault == LastFault::Isolate {
             diagnosis::demand_not_ready(world, node).await?;
             diagnosis::demand_redis_closed(world, node).await?;
+            diagnosis::demand_no_leader_shown(world, node).await?;
         }
         Ok(())
     }
@@ -187,14 +210,22 @@ impl Trial {
         let until = began + self.election_bound(ShardId::METADATA, bounds::TERMS_MAX) + knobs.request_deadline + bound;
         let deposed = self.fault.passes().then_some(self.node);
         let healthy: Vec<_> = world.nodes_in(State::Up).into_iter().filter(|node| *node != self.node).collect();
-        let serving = pin!(self.prober.serve_each_key(&healthy, deposed, until));
+        let is_hung = self.fault == LastFault::HungDisk;
+        let scans = try_join_all(healthy.iter().filter(|_| is_hung).map(|node| self.scan(*node, until)));
+        let serving = pin!(async {
+            let (keys, scans) = join(self.prober.serve_each_key(&healthy, deposed, until), scans).await;
+            Ok(keys?.into_iter().chain(scans?))
+        });
         let mut elections = vec![began];
         let served = async { select(serving, pin!(self.note_elections(&led, &mut elections))).await.factor_first().0 };
-        let (elected, served) = join(self.demand_successors(led.clone()), served).await;
+        // Beside a hung disk a group keeps its leader for as long as that has nothing to write.
+        let leaderless = if is_hung { BTreeMap::new() } else { led.clone() };
+        let (elected, served) = join(self.demand_successors(leaderless), served).await;
         let mut last = began;
         for Served { words, at, unanswered } in elected.and(served)? {
             let elected = elections.iter().rfind(|elected| **elected <= at).expect("the first one is the fault");
-            let took = (at - *elected).saturating_sub(if self.fault.is_silent() { unanswered } else { Duration::ZERO });
+            let is_excused = self.fault.is_silent() && !is_hung;
+            let took = (at - *elected).saturating_sub(if is_excused { unanswered } else { Duration::ZERO });
             if took > bound {
                 let (took, bound) = (show::time(took), show::time(bound));
                 return Err(format!("{words} is served {took} after the last election, instead of {bound} at most"));

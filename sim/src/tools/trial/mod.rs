@@ -6,6 +6,9 @@ mod connections;
 mod diagnosis;
 mod failover;
 mod lasting;
+mod placement;
 mod prober;
 
-pub(crate) use self::{diagnosis::shorten_down_time, failover::lose_leaders, lasting::endure};
+pub(crate) use self::{
+    diagnosis::shorten_down_time, failover::lose_leaders, lasting::endure, placement::displace_replicas,
+};
