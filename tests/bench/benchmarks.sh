@@ -6,7 +6,7 @@
 #   MATRIXKV=FILE RUST_CLIENT=FILE        builds of this commit, of the server and of rust_client.rs; else cargo builds them
 #   ETCD=FOLDER                           the etcd to compare with, instead of that of Debian 13; in "figures", beside Debian's
 #   ROUNDS=N                              rounds of the tables with ratios to etcd (default 3, in "figures" 4);
-#                                         failover has ten kills and ten freezes for each
+#                                         failover has ten kills, ten freezes and ten hung disks for each
 #   LASTS=N                               seconds of each measurement, instead of 2 to 8
 # KEYS of bulk.sh and etcd-distance.sh, NODES of scale.sh, WATCHERS and IDLE of watches.sh, and the options of etcd-list.sh pass through.
 # The part "beyond-memory" needs no etcd, and has its own options only if beyond_memory.py is run directly.

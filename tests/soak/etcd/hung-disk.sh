@@ -1,9 +1,8 @@
 #!/usr/bin/env bash
-# Kubernetes runs on a keyspace of several shards, and the disk of the sequencer's node hangs. The controller manager, which exits if it
+# Kubernetes runs on five nodes and a hundred shards, and each disk hangs in turn. The controller manager, which exits if it
 # cannot renew its lease for ten seconds, must keep its leadership. Needs cc, curl, jq, and a binary that is linked dynamically.
 # Exit status 77: the programs cannot be had.
 #   KUBERNETES=FOLDER   has kube-apiserver, kube-controller-manager and kubectl; else micromamba gets them from conda-forge
-#   ROUNDS=N            how often the disk of the present sequencer hangs (default 3)
 set -euo pipefail
 cd "$(dirname "$0")/../../.."
 . tests/soak/etcd/common.sh
@@ -11,14 +10,18 @@ cd "$(dirname "$0")/../../.."
 # Longer than the lease of 15 s, and shorter than `limits.disk-stall-max`, at which the node would exit.
 HANG_SECONDS=25
 # Values of 200 kB, which make the shards of 1MB split.
-FILLERS=20
-SHARDS_MIN=4
+FILLERS=300
+SHARDS_MIN=100
 CONTROLLERS=11
-WRITERS=(12 13 14)
+WRITERS=(12 13 14 15 16)
+nodes=(0 1 2 3 4)
+endpoints+=,$(etcd_addr 3),$(etcd_addr 4)
+# The replicas of a hung disk stay, as they do by default.
+has_short_down_times=false
 
 # shellcheck disable=SC2119 # No further packages are needed.
 get_kubernetes
-make_kubeconfig $((base + 30))
+make_kubeconfig $((base + 50))
 kubectl() { "$KUBERNETES/kubectl" --request-timeout 10s "$@"; }
 leadership() {
     kubectl -n kube-system get lease kube-controller-manager -o json |
@@ -29,7 +32,6 @@ renewals() {
     etcdctl --endpoints "$(etcd_addr "$1")" get /registry/leases/kube-system/kube-controller-manager -w json | jq -e '.kvs[0].version'
 }
 has_more_renewals() { [ "$(renewals "$1")" -gt "$2" ]; }
-sequencer() { ctl "$(http 0)" -o json etcd list | jq -re '.keyspaces[0].sequencer // empty | ltrimstr("node")'; }
 has_load() { etcdctl --endpoints "$endpoints" get --prefix load/0/ --limit 1 -w json | jq -e '.count >= 6'; }
 has_shards() { [ "$(curl -fsS "http://$(http 0)/shards" | jq '.shards | length')" -ge "$1" ]; }
 # write_through NODE &: keeps the sequencer at work, as the kubelets of a real cluster would. Each key is new, so the sequencer has to
@@ -58,7 +60,7 @@ pids[10]=$!
 within 300 "the API server is ready" kubectl get --raw /readyz
 head -c 200000 /dev/urandom >"$work/value"
 for number in $(seq $FILLERS); do etcdctl --endpoints "$endpoints" put "load/$number" <"$work/value" >/dev/null; done
-within 60 "the keyspace has split" has_shards $SHARDS_MIN
+within 180 "the keyspace has split" has_shards $SHARDS_MIN
 "$KUBERNETES/kube-controller-manager" --kubeconfig "$KUBECONFIG" --secure-port 0 \
     --controllers deployment,replicaset,garbagecollector,namespace,serviceaccount >"$work/controllers.log" 2>&1 &
 pids[CONTROLLERS]=$!
@@ -70,18 +72,17 @@ for node in "${nodes[@]}"; do
 done
 within 20 "other clients write" has_load
 
-for _ in $(seq "${ROUNDS:-3}"); do
-    # A sequencer that moves by itself would dodge the fault.
+for hung in "${nodes[@]}"; do
+    # Leaders that move by themselves would dodge the fault.
     within 180 "the cluster is calm" ctl "$(http 0)" settled --even 1000 --calm 3 --wait 10
-    hung=$(sequencer) || fail "no node is the sequencer"
     : >"$work/hung$hung"
     struck=$SECONDS
-    within 10 "a sync of node$hung, the sequencer, hangs" test -s "$work/hung$hung"
+    within 10 "a sync of node$hung hangs" test -s "$work/hung$hung"
     while ((SECONDS - struck < HANG_SECONDS)); do
         assert_controllers_run "$((SECONDS - struck)) s after the disk began to hang"
         sleep 0.5
     done
-    sound=$(((hung + 1) % 3))
+    sound=$(((hung + 1) % 5))
     renewed=$(renewals $sound) || fail "node$sound cannot read the lease"
     within 15 "the lease is renewed while the disk still hangs" has_more_renewals $sound "$renewed"
     kill -0 "${pids[hung]}" || fail "node$hung has exited, so its disk has not hung throughout"
