@@ -89,7 +89,7 @@ impl ShardHeartbeat {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum ProphetRequest {
     /// A new data folder asks for its store id. Asking again gives the same id.
-    Register(StoreInfo),
+    Register(Box<StoreInfo>),
     /// The heartbeat of a store.
     StoreHeartbeat(Box<StoreHeartbeat>),
     /// Heartbeats of the shards that one store leads.

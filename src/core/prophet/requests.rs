@@ -36,7 +36,7 @@ impl Prophet {
     /// Answers as the leader. `None` if the answer follows when something is decided.
     fn serve(&mut self, ticket: Ticket, node: NodeToken, request: ProphetRequest) -> Option<ProphetReply> {
         Some(match request {
-            ProphetRequest::Register(info) => return self.register(ticket, node, info),
+            ProphetRequest::Register(info) => return self.register(ticket, node, *info),
             ProphetRequest::StoreHeartbeat(heartbeat) => {
                 return self.answer_store_heartbeat(ticket, node, *heartbeat, Vec::new());
             }

@@ -153,7 +153,7 @@ fn store(store: &StoreInfo) -> Store {
         name: store.name.clone(),
         raft_address: store.raft_address.clone(),
         client_address: store.client_address.clone(),
-        labels: store.labels.iter().cloned().collect(),
+        labels: store.labels.clone(),
         capacity: store.capacity,
         available: store.available,
         shard_count: store.shard_count,

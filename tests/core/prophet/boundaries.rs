@@ -299,7 +299,7 @@ fn a_command_about_a_shard_that_has_not_reported_yet_may_be_repeated() {
 fn a_command_that_follows_an_unfinished_one_may_be_repeated() {
     let mut cluster = Cluster::new();
     let (shard, old) = (cluster.shards[0].id, cluster.stores[0]);
-    let register = ProphetRequest::Register(StoreInfo { build: ClusterVersion::BUILD, ..store(0, 40, 1) });
+    let register = ProphetRequest::Register(Box::new(StoreInfo { build: ClusterVersion::BUILD, ..store(0, 40, 1) }));
     let ProphetReply::Registered { store: new, .. } = cluster.prophet.ask(40, register) else { panic!() };
     cluster.prophet.report(new, 40, &[]);
     let mut ask = |command| cluster.prophet.ask(1, ProphetRequest::Admin(command));

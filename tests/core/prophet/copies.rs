@@ -27,7 +27,8 @@ impl Cluster {
         let mut prophet = Member::found_in(version, settings());
         let mut register = |node| {
             let info = StoreInfo { build: version, folder: version, ..store(0, node, 1) };
-            let ProphetReply::Registered { store, .. } = prophet.ask(node, ProphetRequest::Register(info)) else {
+            let ProphetReply::Registered { store, .. } = prophet.ask(node, ProphetRequest::Register(Box::new(info)))
+            else {
                 panic!()
             };
             store

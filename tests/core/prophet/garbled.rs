@@ -46,7 +46,7 @@ fn healthy() -> (Member, Vec<Body>) {
             leaderless: vec![],
             without: vec![],
         })),
-        ProphetRequest::Register(store(0, 30, 1)),
+        ProphetRequest::Register(Box::new(store(0, 30, 1))),
         ProphetRequest::Cluster,
         ProphetRequest::SplitIds { shard: left.id, replicas: 3 },
         ProphetRequest::Membership(vec![MembershipAsk { shard: left.id, replica: ReplicaId(5), conf_ver: 1 }]),
@@ -214,7 +214,7 @@ fn one_message_does_not_end_prophet() {
 #[test]
 fn names_members_and_stores_are_limited() {
     let long = StoreInfo { name: "x".repeat(1 << 20), ..store(0, 30, 1) };
-    assert!(!request(ProphetRequest::Register(long)).is_sound());
+    assert!(!request(ProphetRequest::Register(Box::new(long))).is_sound());
     let unnamed = MemberInfo { id: ReplicaId::NONE, ..member(5, "second") };
     assert!(!Body::MemberCalls { from: Box::new(unnamed), is_passed_on: false }.is_sound());
 
@@ -227,10 +227,11 @@ fn names_members_and_stores_are_limited() {
     assert!(why.contains("has 64 members"), "{why}");
 
     let mut prophet = Member::found();
-    let refused = (100..).find_map(|node| match prophet.ask(node, ProphetRequest::Register(store(0, node, 1))) {
-        ProphetReply::Registered { .. } => None,
-        other => Some((node, other)),
-    });
+    let refused =
+        (100..).find_map(|node| match prophet.ask(node, ProphetRequest::Register(Box::new(store(0, node, 1)))) {
+            ProphetReply::Registered { .. } => None,
+            other => Some((node, other)),
+        });
     let Some((1124, ProphetReply::Refused(why))) = &refused else { panic!("{refused:?}") };
     assert!(why.contains("has 1024 stores"), "{why}");
 }

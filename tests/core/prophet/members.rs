@@ -234,7 +234,7 @@ pub(super) fn a_member_is_removed_only_where_the_others_are_a_quorum() {
 pub(super) fn a_store_stays_while_prophet_needs_the_member_on_its_node() {
     let mut group = Group::of_three();
     let [first, second, third] =
-        [1, 2, 3].map(|node| match group.request(node, ProphetRequest::Register(store(0, node, 1))) {
+        [1, 2, 3].map(|node| match group.request(node, ProphetRequest::Register(Box::new(store(0, node, 1)))) {
             ProphetReply::Registered { store, .. } => store,
             other => panic!("{other:?}"),
         });
@@ -271,7 +271,7 @@ pub(super) fn an_avoided_leader_does_not_hand_back_before_a_removal() {
     let mut group = Group::of_three_with(ClusterSettings { avoid_leaders, ..settings() });
     let first = group.id("first");
     for node in 1..=3 {
-        group.request(node, ProphetRequest::Register(store(0, node, 1)));
+        group.request(node, ProphetRequest::Register(Box::new(store(0, node, 1))));
     }
     assert!(matches!(group.remove(first), ProphetReply::Later(_)), "it hands over first");
     group.run(30);
@@ -284,7 +284,7 @@ pub(super) fn a_deposed_leader_refuses_no_store() {
     let mut group = Group::of_three();
     let mut paused = group.members.remove("first:1").unwrap();
     group.run(40);
-    let reply = group.request(10, ProphetRequest::Register(store(0, 10, 1)));
+    let reply = group.request(10, ProphetRequest::Register(Box::new(store(0, 10, 1))));
     let ProphetReply::Registered { store: id, .. } = reply else { panic!("{reply:?}") };
 
     let heartbeat =

@@ -145,7 +145,7 @@ impl Member {
     }
 
     fn register(&mut self, node: u64) -> StoreId {
-        match self.ask(node, ProphetRequest::Register(store(0, node, 1))) {
+        match self.ask(node, ProphetRequest::Register(Box::new(store(0, node, 1)))) {
             ProphetReply::Registered { cluster, store, .. } => {
                 assert_eq!(cluster, CLUSTER);
                 store

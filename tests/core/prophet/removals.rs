@@ -135,7 +135,7 @@ impl Cluster {
     /// The node at `place` returns with a new data folder. Gives its new store.
     fn refill(&mut self, place: usize, folder: u64) -> StoreId {
         let info = StoreInfo { node: NodeToken(folder), ..store(0, node(place), 1) };
-        let reply = self.prophet.ask(folder, ProphetRequest::Register(info.clone()));
+        let reply = self.prophet.ask(folder, ProphetRequest::Register(Box::new(info.clone())));
         let ProphetReply::Registered { store, .. } = reply else { panic!("{reply:?}") };
         self.dead.insert(place);
         self.pass(1);
@@ -353,7 +353,7 @@ fn a_successor_waits_for_a_drain_that_is_being_decided() {
     let (now, request) = (cluster.prophet.now, ProphetRequest::Admin(AdminRequest::Drain(cluster.stores[1])));
     cluster.prophet.prophet.step(now, Input::Request { ticket: Ticket(0), node: NodeToken(1), request });
     let info = StoreInfo { node: NodeToken(21), ..store(0, node(1), 1) };
-    assert!(matches!(cluster.prophet.ask(21, ProphetRequest::Register(info)), ProphetReply::NotLeader(_)));
+    assert!(matches!(cluster.prophet.ask(21, ProphetRequest::Register(Box::new(info))), ProphetReply::NotLeader(_)));
     let successor = cluster.refill(1, 21);
     assert_eq!(state(&mut cluster.prophet, successor), StoreState::Draining);
 }

@@ -27,7 +27,7 @@ impl Member {
     }
 
     fn register_with(&mut self, node: u64, build: ClusterVersion) -> ProphetReply {
-        self.ask(node, ProphetRequest::Register(StoreInfo { build, ..store(0, node, 1) }))
+        self.ask(node, ProphetRequest::Register(Box::new(StoreInfo { build, ..store(0, node, 1) })))
     }
 }
 

@@ -184,7 +184,7 @@ impl Run {
 }
 
 fn register(member: &mut Member, node: NodeToken) -> Result<StoreId, String> {
-    match member.ask(node, ProphetRequest::Register(info(StoreId::NONE, node)))? {
+    match member.ask(node, ProphetRequest::Register(Box::new(info(StoreId::NONE, node))))? {
         ProphetReply::Registered { store, .. } => Ok(store),
         other => Err(format!("Prophet does not register a store: {other:?}")),
     }

@@ -64,7 +64,7 @@ impl<E: Env> HeartbeatClient<E> {
         }
         let mut warn_at = self.context.env.now() + UNREGISTERED_MAX;
         loop {
-            let request = ProphetRequest::Register(self.first_info(StoreId::NONE, ClusterVersion::FIRST));
+            let request = ProphetRequest::Register(Box::new(self.first_info(StoreId::NONE, ClusterVersion::FIRST)));
             let answer = self.context.router.prophet().ask(request).await;
             // Before that a member of Prophet has a better reason: it waits to found or to join.
             let has_other_reason =
