@@ -464,6 +464,7 @@ impl<E: Env> Router<E> {
             Next::Failed(error) => error.is_unknown(),
             next => matches!(next, Next::Later(_) | Next::Unsure(_)),
         };
+        planted!(KeepLoneRoute, let has_failed = has_failed && route.shard.peers.len() > 1);
         if has_failed && (all_tried || is_outside_range) {
             self.refresh();
         }
