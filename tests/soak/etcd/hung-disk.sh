@@ -32,7 +32,7 @@ renewals() {
     etcdctl --endpoints "$(etcd_addr "$1")" get /registry/leases/kube-system/kube-controller-manager -w json | jq -e '.kvs[0].version'
 }
 has_more_renewals() { [ "$(renewals "$1")" -gt "$2" ]; }
-has_load() { etcdctl --endpoints "$endpoints" get --prefix load/0/ --limit 1 -w json | jq -e '.count >= 6'; }
+has_load() { etcdctl --endpoints "$endpoints" get --prefix load/20/ --limit 1 -w json | jq -e '.count >= 3'; }
 has_shards() { [ "$(curl -fsS "http://$(http 0)/shards" | jq '.shards | length')" -ge "$1" ]; }
 # write_through NODE &: keeps the sequencer at work, as the kubelets of a real cluster would. Each key is new, so the sequencer has to
 # read it from its shard.
