@@ -68,7 +68,8 @@ impl Traffic {
     /// The part of the shard's requests that the less busy side of `candidate` has got since it was chosen, from 0 to
     /// a half. `None` until such requests are reported.
     pub fn smaller_part(&self, shard: ShardId, candidate: &Candidate) -> Option<f64> {
-        let (mut left, mut right) = (0.0_f64, 0.0);
+        let mut left = 0.0_f64;
+        let mut right = 0.0;
         for (report, _) in self.reports.values().filter(|(report, at)| at.since(candidate.chosen_at) >= report.window) {
             for (_, key) in report.samples.iter().filter(|(sampled, _)| *sampled == shard) {
                 let side = if *key < candidate.key { &mut left } else { &mut right };

@@ -216,7 +216,8 @@ impl Connection {
         if route.method != Method::Range {
             return session.call(route, request).await.map(Single::Whole);
         }
-        let (mut deadline, mut room) = (None, None);
+        let mut deadline = None;
+        let mut room = None;
         loop {
             let Ranged { response, pool, long } = session.range(route, request.clone()).await?;
             if let Some(list) = long {

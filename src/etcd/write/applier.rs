@@ -48,7 +48,8 @@ pub(crate) struct Applier<'a> {
 
 impl<'a> Applier<'a> {
     pub fn new(writer: &'a Writer, head: &Head, progress: &'a Progress) -> Applier<'a> {
-        let (mirror, fence) = (&*writer.mirror, Fence::new(&writer.mirror, head.sequencer));
+        let mirror = &*writer.mirror;
+        let fence = Fence::new(mirror, head.sequencer);
         Applier { writer, mirror, progress, fence, space: Space::Free, lacks_space: false }
     }
 

@@ -145,7 +145,8 @@ impl<E: Env> Router<E> {
         if self.is_stalled(now) {
             state.pings.0.entry(state.store).or_default().stalled = Some(now);
         }
-        let (mut working, mut stalled) = (0, 0);
+        let mut working = 0;
+        let mut stalled = 0;
         for peer in route.shard.voters() {
             match state.pings.0.get(&peer.store) {
                 Some(pinged) if pinged.is_silent(self.election_timeout, now) => {}
