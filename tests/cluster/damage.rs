@@ -89,11 +89,11 @@ fn inspect_prints_the_rows_around_damage_that_keeps_a_folder_from_opening() {
     let folder = Folder::new();
     let node = single(&folder, "[limits]\njournal-bytes-max = \"512KB\"\n");
     fill(&node, 0);
-    // Enough rows to fill the journal once, so that a flush defers some of them.
-    let (count, value) = (4500, |number| format!("<short {number}>{}", ".".repeat(150)));
+    // The even rows fill the journal once, and so do the odd ones. Those lie scattered, so a flush defers some of them.
+    let (count, value) = (9000, |number| format!("<short {number}>{}", ".".repeat(150)));
     // One load sends its rows side by side, so chance would decide which of them the flush gets.
-    for first in (0..count).step_by(50) {
-        let rows: String = (first..first + 50).map(|number| format!("{}\t{}\n", key(number), value(number))).collect();
+    for numbers in Vec::from_iter((0..count).step_by(2).chain((1..count).step_by(2))).chunks(100) {
+        let rows: String = numbers.iter().map(|number| format!("{}\t{}\n", key(*number), value(*number))).collect();
         fs::write(folder.0.join("rows"), rows).unwrap();
         done(&node, &["load", folder.0.join("rows").to_str().unwrap()]);
     }
@@ -104,7 +104,7 @@ fn inspect_prints_the_rows_around_damage_that_keeps_a_folder_from_opening() {
     };
 
     // The flushes decide which rows are still deferred, so rows are tried until one is.
-    let rows = Vec::from_iter((0..count).step_by(100).map(|number| format!("<short {number}>")));
+    let rows = Vec::from_iter((1..count).step_by(200).map(|number| format!("<short {number}>")));
     for (file, markers) in [("store.redb", rows), ("store.journal", vec!["<the last value>".into()])] {
         let sound = fs::read(data.join(file)).unwrap();
         let keeps_from_opening = |marker: &String| {

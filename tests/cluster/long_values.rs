@@ -40,7 +40,7 @@ fn a_lock_does_not_write_its_value_again() {
     needs_linux!();
     let folder = Folder::new();
     let mut node = crate::redis::start(&folder);
-    node.wait_for_log("the data folder has format 14");
+    node.wait_for_log("the data folder has format 15");
     done(&node, &["split", "m"]);
     let keys = ["p1", "p2", "p3", "p4", "p5", "p6"];
     let value = "v".repeat(MB as usize / 2);

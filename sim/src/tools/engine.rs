@@ -17,6 +17,7 @@ use bytes::Bytes;
 use matrixkv::{
     engine::{Batch, Engine, EngineError, Live, Shrinking, Sizes, Table, View},
     env::{Disk, File},
+    threshold,
     types::{Order, Rng},
 };
 
@@ -81,7 +82,7 @@ pub struct Victim {
     pub failed_opens: u64,
     /// Starts that have given space back.
     pub compacted: u64,
-    /// Whether it raises the file to formats 12 to 14 at some time.
+    /// Whether it raises the file to formats 12 to 15 at some time.
     may_raise: bool,
     /// The last entry of the log. A crash may have lost it.
     entry: Bytes,
@@ -91,6 +92,10 @@ pub struct Victim {
 pub fn run(seed: u64) -> Result<(), String> {
     panic::install();
     run_seed(seed, move || async move {
+        // The few keys of a victim would never be enough neighbours for the paths of a load.
+        if seed % 5 < 2 {
+            threshold::set(["cursor-rows", "dense-rows"].map(|name| (name.into(), 2 + seed % 5)).into());
+        }
         let mut victim = Victim::new(seed, Trace::new());
         panic::catch(|| victim.run(KILLS)).map(drop)
     })
@@ -273,7 +278,8 @@ impl Victim {
             match engine.is_format_raised() {
                 false => engine.raise_format(&disk, &path())?,
                 true if !engine.allows_heads() => engine.allow_heads(&disk, &path())?,
-                true => engine.allow_index(&disk, &path())?,
+                true if !engine.allows_index() => engine.allow_index(&disk, &path())?,
+                true => engine.allow_lasting_heads(&disk, &path())?,
             }
         }
         if engine.must_index() && self.random.chance(0.5) {
@@ -310,7 +316,8 @@ impl Victim {
                     batch.put_back(&key, row.clone());
                 } else {
                     *row = [LOCK, row].concat().into();
-                    batch.put_head(&key, row.clone(), row.len() - LOCK.len());
+                    let put = if key[7] % 2 == 0 { Batch::put_head } else { Batch::put_lasting_head };
+                    put(&mut batch, &key, row.clone(), row.len() - LOCK.len());
                 }
             } else {
                 // The first byte says whether the index has the row.

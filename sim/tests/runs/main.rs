@@ -10,6 +10,7 @@ mod bugs;
 mod causes;
 mod cold;
 mod connections;
+mod costs;
 mod crashes;
 mod damage;
 mod disasters;

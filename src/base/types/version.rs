@@ -124,6 +124,13 @@ impl ClusterVersion {
     /// A node says that its store stands still: `wire::Response::Stalled`.
     pub const STALLS: ClusterVersion = ClusterVersion(17);
 
+    /// Stores raise their data to format 15, in which a new TTL leaves a long value where it is.
+    pub const LASTING_HEADS: ClusterVersion = ClusterVersion(17);
+    /// A follower answers `wire::TxnOp::Look`.
+    pub const FOLLOWER_LOOKS: ClusterVersion = ClusterVersion(17);
+    /// Pipelined writes of one key share a command: `wire::TxnOp::RunSteps`.
+    pub const STEPS: ClusterVersion = ClusterVersion(17);
+
     /// The newest version that this build knows.
     pub const BUILD: ClusterVersion = ClusterVersion::REMNANTS;
 }

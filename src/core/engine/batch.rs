@@ -5,17 +5,19 @@ use std::ops::Bound;
 use bytes::Bytes;
 
 use super::{
-    EngineError, Glimpse, Table, View, heads,
+    EngineError, Glimpse, Table, View,
+    heads::{self, NewHead},
     key::{Key, end_of},
     memtable::layers::{self, key_of},
     row_hash,
     tree::flushed::Scanned,
+    value_log::pointer::START_BYTES,
     wal::{
         record::{AllChanges, Source},
         references::{ROW_BYTES_MIN, References},
     },
 };
-use crate::types::Order;
+use crate::{probe::probe, types::Order};
 
 /// When the changes of a batch must be durable.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -188,18 +190,28 @@ impl Batch {
             return;
         }
         let is_new = !self.may_have_head(key);
-        self.change(Table::Heads, Key::marked(key, is_new), Some(heads::split_off(&row, value_bytes)));
+        let hash = self.view.allows_lasting_heads().then(|| row_hash(key, &row));
+        self.change(Table::Heads, Key::marked(key, is_new), Some(NewHead::split_off(&row, value_bytes, hash)));
         self.may_have_heads = true;
+    }
+
+    /// As [`Self::put_head`], for a head that may stay for good.
+    pub fn put_lasting_head(&mut self, key: &[u8], row: Bytes, value_bytes: usize) {
+        let stored = self.stored::<Glimpse>(Table::Data, key).ok().flatten();
+        // Other replicas may have the value under another head. They can repair this one only if its pointer has all of
+        // its own head.
+        let has_short_head = stored.as_ref().is_some_and(|stored| stored.bytes() <= value_bytes + START_BYTES);
+        if has_short_head && self.view.allows_lasting_heads() && !is_same(stored, key, &row) {
+            probe!(Engine, "a row gets a new head that lasts, and keeps its long value");
+            self.put_head(key, row, value_bytes);
+        } else {
+            self.put_back(key, row);
+        }
     }
 
     /// Writes a row of [`Table::Data`]. If it is the row from before [`Self::put_head`], only that head is removed.
     pub fn put_back(&mut self, key: &[u8], row: Bytes) {
-        let is_stored = || match self.stored(Table::Data, key) {
-            Ok(Some(Glimpse::Whole(stored))) => stored == row,
-            Ok(Some(Glimpse::Long(stored))) => (stored.bytes, stored.hash) == (row.len(), row_hash(key, &row)),
-            Ok(None) | Err(_) => false,
-        };
-        if self.may_have_head(key) && is_stored() {
+        if self.may_have_head(key) && is_same(self.stored(Table::Data, key).ok().flatten(), key, &row) {
             self.change(Table::Heads, Key::new(key), None);
         } else {
             self.change(Table::Data, Key::new(key), Some(row));
@@ -330,5 +342,14 @@ impl Batch {
     /// The changes, and the hints for [references](super::wal::references).
     pub(super) fn into_changes(self) -> (AllChanges, References) {
         (self.changes, self.hints)
+    }
+}
+
+/// Whether the `stored` row of `key` is `row`.
+fn is_same(stored: Option<Glimpse>, key: &[u8], row: &Bytes) -> bool {
+    match stored {
+        Some(Glimpse::Whole(stored)) => stored == row,
+        Some(Glimpse::Long(stored)) => stored.bytes == row.len() && stored.hash == row_hash(key, row),
+        None => false,
     }
 }

@@ -22,6 +22,7 @@ mod batch;
 mod error;
 #[doc(hidden)]
 pub mod format6;
+mod gaps;
 mod handle;
 mod heads;
 mod health;
@@ -42,6 +43,7 @@ mod wal;
 pub use batch::Batch;
 pub use error::{BadRead, EngineError, Miss};
 pub use handle::Engine;
+pub(crate) use heads::LASTING_VALUE_BYTES_MIN;
 pub use health::DAMAGED_VALUES_MAX;
 pub use patience::Patience;
 pub use prefetch::{Depth, Prefetcher};
@@ -63,7 +65,10 @@ pub use view::{View, rows_scanned};
 use self::tree::files::CACHE_BYTES;
 
 /// The newest version of rows and files. An engine opens all from 11 on; a node migrates [`format6`] first.
-pub const FORMAT_VERSION: u64 = 14;
+pub const FORMAT_VERSION: u64 = 15;
+
+/// The format of a file until [`Engine::allow_lasting_heads`]: rows with locks and TTLs have an index.
+const INDEX_FORMAT: u64 = 14;
 
 /// The format of a file until [`Engine::allow_index`]: locks have a table of their own.
 const HEADS_FORMAT: u64 = 13;
@@ -95,7 +100,7 @@ pub struct Sizes {
     pub segment_rows: usize,
     /// Bytes of the runs whose rows wait in memory for their turn in the B-tree. More of them save writes.
     pub deferred_bytes: usize,
-    /// Whether a start writes the journal's batches to redb at once, however long that takes. It then changes no more
+    /// Whether a start writes the journal's batches to redb at once, however long that takes. It then writes no more
     /// pages than two segments have rows.
     pub must_checkpoint: bool,
 }

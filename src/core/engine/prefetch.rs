@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::{
     EngineError, Table,
+    heads::NewHead,
     key::Key,
     tree::{flushed::Tables, index::Flagged, read_ahead::Located},
     value_log::pointer::ValuePointer,
@@ -120,8 +121,12 @@ impl Prefetcher {
     }
 
     fn needs_value(&self, key: &[u8], pointer: &ValuePointer, depth: Depth) -> Result<bool, EngineError> {
-        let has_newer_head = self.0.heads > Some(0) && self.0.in_tree(Table::Heads).get(key)?.is_some();
-        Ok(depth == Depth::Value || has_newer_head || pointer.start[0] > SHORT_HEAD_MAX)
+        let newer_head = if self.0.heads > Some(0) { self.0.in_tree(Table::Heads).get(key)? } else { None };
+        let outline = match newer_head {
+            Some(head) => NewHead::parse(head.value()).and_then(|head| head.outline()),
+            None => Some(pointer.outline()),
+        };
+        Ok(depth == Depth::Value || outline.is_none_or(|outline| outline.start[0] > SHORT_HEAD_MAX))
     }
 
     fn values(&self, pointers: &[ValuePointer]) -> Result<(), EngineError> {

@@ -5,7 +5,9 @@ use std::{cell::Cell, ops::Bound, sync::Arc};
 use bytes::Bytes;
 
 use super::{
-    EngineError, Glimpse, Prefetcher, Table, heads,
+    EngineError, Glimpse, Prefetcher, Table,
+    gaps::{GapFinder, Gaps},
+    heads,
     key::{Key, end_of},
     memtable::layers::{self, Layer, Merged},
     tree::{
@@ -33,13 +35,14 @@ struct State {
     layers: Vec<Arc<Layer>>,
     /// False if [`Table::Heads`] is empty, as it mostly is. That saves each read and write a look into it.
     may_have_heads: bool,
+    gaps: Gaps,
 }
 
 impl View {
-    pub(super) fn new(tables: Arc<Tables>, layers: Vec<Arc<Layer>>) -> View {
+    pub(super) fn new(tables: Arc<Tables>, layers: Vec<Arc<Layer>>, gaps: Gaps) -> View {
         let has_heads = |layer: &Arc<Layer>| layer.get(&Table::Heads).is_some_and(|heads| heads.len() > 0);
         let may_have_heads = tables.heads > Some(0) || layers.iter().any(has_heads);
-        View(Arc::new(State { tables, layers, may_have_heads }))
+        View(Arc::new(State { tables, layers, may_have_heads, gaps }))
     }
 
     /// The number of memtable layers into which a read may look.
@@ -53,6 +56,24 @@ impl View {
 
     pub(super) fn allows_heads(&self) -> bool {
         self.0.tables.heads.is_some()
+    }
+
+    pub(super) fn allows_lasting_heads(&self) -> bool {
+        self.0.tables.allows_lasting_heads
+    }
+
+    /// For a scan of `range` in `order`.
+    pub(crate) fn gap_finder(&self, order: Order, range: [&[u8]; 2]) -> GapFinder<'_> {
+        GapFinder::new(&self.0.gaps, &self.0.tables, order, range)
+    }
+
+    /// The start and end of each part of a range of [`Table::Data`] that is no [gap](super::gaps), in `order`.
+    pub(crate) fn around_gaps<'a>(
+        &'a self,
+        order: Order,
+        [start, end]: [&'a [u8]; 2],
+    ) -> impl Iterator<Item = [&'a [u8]; 2]> {
+        self.0.gaps.around(order, start, end)
     }
 
     /// False if [`Table::Heads`] is empty.

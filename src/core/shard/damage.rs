@@ -5,7 +5,7 @@ use bytes::Bytes;
 
 use super::{Content, Head, KvMachine, Row, Sums, kv::Stored};
 use crate::{
-    engine::{Batch, DamagedValue, EngineError, Table},
+    engine::{Batch, DamagedValue, EngineError, Table, View, row_hash},
     log, planted,
     types::{Cause, KeyRange, brief},
 };
@@ -57,7 +57,17 @@ impl KvMachine {
 /// The version of this value, if a plain write can replace it. Otherwise its row has a long head, which is damaged
 /// with it, and which the write would have to read.
 pub fn readable_version(damaged: &DamagedValue) -> Option<u64> {
-    let outline = damaged.outline();
+    let outline = damaged.visible_outline();
     let (row, _) = Row::decode_head(&outline.start[..outline.start.len().min(outline.bytes)]).ok()?;
     Some(row.content?.version)
+}
+
+/// The row of `key` that has this `hash` and begins with `start`, if it differs from the present row in its head at most.
+/// A replica keeps a long value under an old head, and a snapshot brings it under the present one.
+pub fn with_other_head(view: &View, key: &[u8], hash: u64, start: &[u8]) -> Result<Option<Bytes>, EngineError> {
+    let Some(row) = view.get(Table::Data, key)? else { return Ok(None) };
+    let value = &row[Row::decode_head(&row)?.1..];
+    let rebuilt =
+        Row::decode_head(start).ok().map(|(_, head_bytes)| Bytes::from([&start[..head_bytes], value].concat()));
+    Ok(rebuilt.into_iter().chain([row]).find(|row| row_hash(key, row) == hash))
 }

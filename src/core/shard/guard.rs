@@ -168,14 +168,15 @@ impl<'a> ShardView<'a> {
     ) -> Result<Result<(Option<Bytes>, Bytes), NotOwned>, EngineError> {
         if detail == ScanDetail::Values {
             let decode = |(key, stored): (_, Bytes)| Ok((key, Row::decode(&stored)?, stored.len()));
-            let rows = |end: &[u8]| {
-                Ok(self.view.scan_in(order, Table::Data, &range.start, end)?.map(|row| row.and_then(decode)))
+            let rows = |start: &[u8], end: &[u8]| {
+                Ok(self.view.scan_in(order, Table::Data, start, end)?.map(|row| row.and_then(decode)))
             };
             return self.scan_rows(range, order, bytes_max, rows, take);
         }
         let without_value = |(key, head): (_, Head)| (key, head.row, head.bytes);
-        let rows =
-            |end: &[u8]| Ok(Head::scan_in(order, self.view, &range.start, end)?.map(|head| head.map(without_value)));
+        let rows = |start: &[u8], end: &[u8]| {
+            Ok(Head::scan_in(order, self.view, start, end)?.map(|head| head.map(without_value)))
+        };
         self.scan_rows(range, order, bytes_max, rows, take)
     }
 
@@ -190,7 +191,8 @@ impl<'a> ShardView<'a> {
             last_bytes.set(head.bytes);
             (key, head.row, head.bytes)
         };
-        let rows = |end: &[u8]| Ok(Head::scan(self.view, &range.start, end)?.map(|head| head.map(without_value)));
+        let rows =
+            |start: &[u8], end: &[u8]| Ok(Head::scan(self.view, start, end)?.map(|head| head.map(without_value)));
         let scanned = self.scan_rows(range, Order::Ascending, bytes_max, rows, |key, _| {
             if count == rows_max {
                 return false;
@@ -201,13 +203,13 @@ impl<'a> ShardView<'a> {
         Ok(scanned.map(|(next, _)| (bytes, next)))
     }
 
-    /// `rows_before` gives key, row and stored length of the rows between `range.start` and an end, in `order`.
+    /// `rows_in` gives key, row and stored length of the rows between a start and an end, in `order`.
     fn scan_rows<I: Iterator<Item = Result<(Vec<u8>, Row, usize), EngineError>>>(
         &self,
         range: &KeyRange,
         order: Order,
         bytes_max: usize,
-        rows_before: impl FnOnce(&[u8]) -> Result<I, EngineError>,
+        rows_in: impl Fn(&[u8], &[u8]) -> Result<I, EngineError>,
         mut take: impl FnMut(&Bytes, Guarded) -> bool,
     ) -> Result<Result<(Option<Bytes>, Bytes), NotOwned>, EngineError> {
         planted!(PanicOverScan, panic!("a scan panics on purpose"));
@@ -223,7 +225,15 @@ impl<'a> ShardView<'a> {
         let (mut last, mut stop) = (None::<Bytes>, None);
         let mut bytes = 0;
         let mut claimed = claim::is_heard().then(Vec::new);
-        for row in rows_before(end)? {
+        let mut gaps = self.view.gap_finder(order, [&range.start, end]);
+        let mut parts = self.view.around_gaps(order, [&range.start, end]);
+        let mut rows = None::<I>;
+        loop {
+            let Some(row) = rows.as_mut().and_then(Iterator::next) else {
+                let Some([start, end]) = parts.next() else { break };
+                rows = Some(rows_in(start, end)?);
+                continue;
+            };
             let (key, row, stored_bytes) = match row {
                 // The page may be full without that row.
                 Err(EngineError::DamagedValue(key)) if last.is_some() => {
@@ -236,6 +246,7 @@ impl<'a> ShardView<'a> {
             let is_in_order =
                 last.as_ref().map_or_else(|| range.contains(&key), |last| order.compare(last, &key).is_lt());
             assert!(is_in_order && own.contains(&key), "{}: a scan finds a key out of its order or range", self.shard);
+            gaps.meet(&key, row.content.is_none() && row.lock.is_none());
             let guarded = Guarded::new(machine, &key, row);
             let row = &guarded.row;
             // Rows of missing keys count, so that a page ends among many of them.
@@ -251,6 +262,7 @@ impl<'a> ShardView<'a> {
             probe!(Ttls, is_deleted, "a scan passes a deleted key that remembers write ids");
             (last, bytes) = (Some(key), bytes + length);
         }
+        gaps.finish();
         claim::report(|| {
             let mut read = KeyRange { start: range.start.clone(), end: end.clone() };
             match (&stop, order) {

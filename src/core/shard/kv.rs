@@ -14,7 +14,7 @@ use super::{
     tail::Tail,
 };
 use crate::{
-    engine::{Batch, EngineError, Table, View},
+    engine::{Batch, EngineError, LASTING_VALUE_BYTES_MIN, Table, View},
     planted,
     probe::{self, probe},
     tagged::Tagged,
@@ -103,6 +103,8 @@ crate::tagged_fields!(KvMachine {
 pub(super) struct Stored {
     sums: Sums,
     state: RowState,
+    /// Its value, if that was read, and is too long to be written again for a new head.
+    long_value: Option<Bytes>,
 }
 
 impl Stored {
@@ -115,7 +117,9 @@ impl Stored {
     pub fn with_sums(sums: Sums, content: Option<&Content>) -> Stored {
         let version = content.map(|content| content.version);
         let expiry = content.and_then(|content| content.expiry);
-        Stored { sums, state: RowState { hash: sums.content, bytes: sums.bytes, version, expiry } }
+        let value = content.map(|content| &content.value);
+        let long_value = value.filter(|value| value.len() >= LASTING_VALUE_BYTES_MIN.get()).cloned();
+        Stored { sums, state: RowState { hash: sums.content, bytes: sums.bytes, version, expiry }, long_value }
     }
 }
 
@@ -303,6 +307,9 @@ impl KvMachine {
                 batch.put_new(Table::Data, &key, bytes)
             }
             Some(bytes) if cause == Cause::Lock && is_locked => batch.put_head(&key, bytes, value_bytes),
+            Some(bytes) if old.long_value.is_some() && old.long_value == new.long_value => {
+                batch.put_lasting_head(&key, bytes, value_bytes)
+            }
             Some(bytes) if cause == Cause::Lock => batch.put_back(&key, bytes),
             bytes => batch.write(Table::Data, &key, bytes),
         }

@@ -224,6 +224,7 @@ mod tests {
         let primary = Row { lock: lock(), ..Row::default() };
         assert_eq!(Row::decode(&primary.encode().unwrap()).unwrap(), primary);
         assert_eq!(Row::decode(&removed.encode().unwrap()).unwrap(), removed);
+        assert!(removed.encode().unwrap().starts_with(&[2, 0]), "`engine::gaps` tells such rows by these bytes");
         assert_eq!(Row::default().encode(), None);
         for damaged in [&b""[..], b"\0", b"\0\xff", b"\x01\x01", b"\x02\x01value", b"\x03\x01value", b"\x04\x01value"] {
             assert!(Row::decode(&Bytes::from(damaged)).is_err(), "{damaged:?}");

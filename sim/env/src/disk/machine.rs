@@ -192,7 +192,9 @@ impl Machine {
 
     pub(super) fn read_ahead(&mut self, path: &Path, offset: u64, bytes: u64) {
         let now = self.now();
-        self.counters.pages_read += self.cache.as_mut().map_or(0, |cache| cache.read_ahead(now, path, offset, bytes));
+        let pages = self.cache.as_mut().map_or(0, |cache| cache.read_ahead(now, path, offset, bytes));
+        self.counters.pages_read += pages;
+        self.counters.reads += u64::from(pages > 0);
     }
 
     /// The time for which reads have waited since the last call.

@@ -77,6 +77,8 @@ pub struct DiskCounters {
     pub interleavings: u64,
     /// Pages that a small page cache has lacked.
     pub pages_read: u64,
+    /// The reads of the disk that have brought them.
+    pub reads: u64,
     /// Reads that have waited for such pages.
     pub read_waits: u64,
 }

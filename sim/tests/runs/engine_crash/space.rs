@@ -71,7 +71,8 @@ fn kept_for_one_row(table: Table, bug: Option<Bug>) -> u64 {
     run_seed(1, move || async move {
         plant(bug);
         let engine = raised(&powered(1, Trace::new()));
-        change(&engine, 0..20_000, Some(10));
+        // The odd keys lie scattered among the even ones, so they are deferred.
+        change(&engine, (0..20_000).step_by(2).chain((1..20_000).step_by(2)), Some(10));
         let write = |nth: u8| {
             let mut batch = Batch::new(engine.view());
             batch.put(table, key(0), Bytes::from(vec![nth; 900_000]));

@@ -74,7 +74,7 @@ impl OldFile {
             Table::Tombstone => TableDefinition::new("tomb"),
             other => other.definition(),
         };
-        let view = View::new(Tables::open_as(&database, definition)?, vec![Arc::new(batches)]);
+        let view = View::new(Tables::open_as(&database, definition)?, vec![Arc::new(batches)], Default::default());
         let next_mark = Mark { number: last.number.next(), sum: record::sum(last.sum, b"migrated") };
         Ok(OldFile { path: path.to_owned(), view, next_mark, database })
     }

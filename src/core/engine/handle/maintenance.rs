@@ -47,7 +47,9 @@ impl Engine {
         self.with_tree(|tree| {
             let frozen = self.memtable().frozen();
             if let Some((layers, mark)) = frozen.filter(|_| !tree.is_flushing()) {
-                tree.begin_flush(&layers, mark);
+                // The segment has grown while the disk had more space.
+                let is_too_large = self.memtable().frozen_rows() > 2 * self.0.sizes.segment_rows;
+                tree.begin_flush(&layers, mark, if is_too_large { self.0.sizes.segment_rows } else { usize::MAX });
             }
             // A flush without batches may have come first.
             Ok(self.flush_part(tree)? || self.must_flush())
@@ -137,6 +139,19 @@ impl Engine {
         })
     }
 
+    /// As [`Self::allow_index`], and on to format 15, in which a new TTL writes no long value.
+    pub fn allow_lasting_heads<D: Disk>(&self, disk: &D, path: &Path) -> Result<(), EngineError> {
+        self.allow_index(disk, path)?;
+        self.with_tree(|tree| {
+            if !self.allows_lasting_heads() {
+                while self.flush_part(tree)? {}
+                tree.add_lasting_heads()?;
+                self.publish(tree);
+            }
+            Ok(())
+        })
+    }
+
     /// Whether the index lacks rows from before format 14. It never blocks.
     pub fn must_index(&self) -> bool {
         self.memtable().tables().index.as_ref().is_some_and(|index| !index.is_complete())
@@ -181,7 +196,9 @@ impl Engine {
         let remedies = &self.0.remedies;
         let health = &*self.0.health;
         let parts = Parts { tree: &mut tree, backlog, count_removals, remedies, health };
-        reclaimer.look(parts, disk, path, live).inspect_err(|error| self.fail(error))
+        let found = reclaimer.look(parts, disk, path, live).inspect_err(|error| self.fail(error))?;
+        self.memtable().set_growth(reclaimer.growth());
+        Ok(found)
     }
 
     /// Does a part of `shrinking`, in the file at `path`, which is this one. It does nothing while

@@ -144,7 +144,7 @@ impl Engine {
     fn recover(&self, journal: &mut Journal, found: Vec<Found>) -> Result<(), EngineError> {
         let sizes = &self.0.sizes;
         if !may_resume(journal, &found, sizes, self.is_format_raised()) {
-            let tree_rows_max = if sizes.must_checkpoint { sizes.segment_rows.saturating_mul(2) } else { usize::MAX };
+            let tree_rows_max = if sizes.must_checkpoint { sizes.segment_rows } else { usize::MAX };
             self.checkpoint(journal, found.iter().map(|found| &found.rows), Occasion::Start { tree_rows_max })?;
             // The view before the checkpoint has kept its pages in use. The next commit frees them.
             return if sizes.must_checkpoint { self.count_start().map(drop) } else { Ok(()) };
@@ -212,7 +212,12 @@ impl Engine {
         self.memtable().view()
     }
 
-    /// Whether the file has format 14.
+    /// Whether the file has format 15.
+    pub fn allows_lasting_heads(&self) -> bool {
+        self.memtable().tables().allows_lasting_heads
+    }
+
+    /// Whether the file has format 14 or a later one.
     pub fn allows_index(&self) -> bool {
         self.memtable().tables().index.is_some()
     }
@@ -279,7 +284,8 @@ fn prepare_files<D: Disk>(disk: &D, path: &Path, segment_bytes: usize) -> Result
 
 /// Whether the batches may stay in the journal. Otherwise a checkpoint writes them to redb at once.
 fn may_resume(journal: &Journal, found: &[Found], sizes: &Sizes, is_format_raised: bool) -> bool {
-    let share = |found: &Found| layers::rows(&found.rows, is_format_raised) as f64 / sizes.segment_rows as f64;
+    let keys_per_row = layers::keys_per_row(is_format_raised);
+    let share = |found: &Found| layers::rows(&found.rows, keys_per_row) as f64 / sizes.segment_rows as f64;
     // The limits may have been lowered since.
     let fits = |found: &Found| share(found) <= 1.0 && record::length(&found.rows) <= journal.limit();
     let has_time = match found {

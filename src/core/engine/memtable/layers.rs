@@ -79,14 +79,19 @@ pub fn bytes(layer: &Layer) -> usize {
     layer.values().flat_map(Changes::iter).map(|(key, value)| row_bytes(key, value)).sum()
 }
 
+/// The argument of [`rows`] for a file that is not [large](crate::engine::reclaim::growth).
+pub fn keys_per_row(are_deferred: bool) -> usize {
+    if are_deferred { 2 } else { 1 }
+}
+
 /// The number of rows that a layer changes, as a measure of the pages that its flush writes.
-/// The short rows of groups share their pages, and so do the entries that a log gains and loses. Users' keys that
-/// `are_deferred` count half: a start that is short of space leaves the other half in its run.
-pub fn rows(layer: &Layer, are_deferred: bool) -> usize {
+/// The short rows of groups share their pages, and so do the entries that a log gains and loses. So many of the users'
+/// keys as `keys_per_row` count as one: a flush that is short of space leaves the others in its run.
+pub fn rows(layer: &Layer, keys_per_row: usize) -> usize {
     let per_page = |table: &Table| match table {
         Table::Hard | Table::Group => 4,
         Table::Log => 2,
-        Table::Data if are_deferred => 2,
+        Table::Data => keys_per_row,
         _ => 1,
     };
     layer.iter().map(|(table, rows)| rows.len().div_ceil(per_page(table))).sum()

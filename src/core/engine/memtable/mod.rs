@@ -8,6 +8,7 @@ use std::sync::Arc;
 use crate::{
     engine::{
         Table, View,
+        gaps::Gaps,
         memtable::layers::Layer,
         tree::flushed::Tables,
         wal::{
@@ -28,6 +29,9 @@ pub struct Memtable {
     frozen: Option<Frozen>,
     /// Of the changes in the other layers.
     bytes: usize,
+    /// The factor by which a segment takes more of the users' keys, see [`growth`](crate::engine::reclaim::growth).
+    growth: usize,
+    gaps: Gaps,
 }
 
 /// Layers that never change again.
@@ -55,11 +59,12 @@ pub struct Backlog {
 impl Memtable {
     /// The state of a file that has all batches.
     pub fn new(tables: Arc<Tables>) -> Memtable {
-        Memtable { tables, layers: Vec::new(), frozen: None, bytes: 0 }
+        Memtable { tables, layers: Vec::new(), frozen: None, bytes: 0, growth: 1, gaps: Gaps::default() }
     }
 
-    pub fn view(&self) -> View {
-        View::new(self.tables.clone(), self.layers.clone())
+    pub fn view(&mut self) -> View {
+        self.gaps.adopt(&self.tables, &self.layers);
+        View::new(self.tables.clone(), self.layers.clone(), self.gaps.clone())
     }
 
     /// The tables and layers of one moment.
@@ -76,6 +81,7 @@ impl Memtable {
     pub fn add(&mut self, changes: AllChanges) {
         let is_frozen = self.frozen.is_some_and(|frozen| frozen.layers == self.layers.len());
         self.bytes += layers::bytes(&changes);
+        self.gaps.follow(&changes);
         match self.layers.last_mut().filter(|_| !is_frozen).and_then(Arc::get_mut) {
             Some(newest) => self.bytes -= layers::join(newest, changes),
             None => self.layers.push(Arc::new(changes)),
@@ -106,7 +112,17 @@ impl Memtable {
 
     /// The part of [`Self::rows`] that these changes would be.
     pub fn rows_of(&self, changes: &AllChanges) -> usize {
-        layers::rows(changes, self.tables.values.is_some())
+        layers::rows(changes, self.growth * layers::keys_per_row(self.tables.values.is_some()))
+    }
+
+    /// The same for the frozen layers.
+    pub fn frozen_rows(&self) -> usize {
+        self.layers[..self.frozen.map_or(0, |frozen| frozen.layers)].iter().map(|layer| self.rows_of(layer)).sum()
+    }
+
+    /// It holds only in format 12, where a flush can leave keys in its run.
+    pub fn set_growth(&mut self, growth: usize) {
+        self.growth = if self.tables.values.is_some() { growth } else { 1 };
     }
 
     /// The bytes of the rows of that flush. With references they may be more than the segment has.
@@ -129,7 +145,7 @@ impl Memtable {
     }
 
     pub fn backlog(&self) -> Backlog {
-        let rows = (self.rows() + self.tables.deferred.len()) as u64;
+        let rows = (self.growth * self.rows() + self.tables.deferred.len()) as u64;
         Backlog { rows, bytes: self.bytes, has_frozen: self.is_frozen() }
     }
 

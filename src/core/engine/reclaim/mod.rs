@@ -2,6 +2,7 @@
 //! slack, or [shrinking](crate::engine::reclaim::shrink) can give it back to the disk. So this one figure tells a store
 //! how full its disk is, and tells the [`Reclaimer`] when to shrink.
 
+pub mod growth;
 pub mod shrink;
 pub mod usage;
 
@@ -31,6 +32,8 @@ use crate::{
 const LIVE_SHARE: f64 = 0.75;
 /// The slack must have grown by this part of the files before they are shrunk again.
 const GROWN_PART: u64 = 16;
+/// The rows are being deleted in bulk if they lose this part between two looks.
+const FALLING_PART: u64 = 256;
 /// An engine is calm after so many looks without a flush.
 const CALM_LOOKS: u32 = 3;
 /// So many removed rows are worth a flush of an idle engine. Scans pass over them until the tree has lost them.
@@ -63,8 +66,10 @@ pub struct Reclaimer {
     shrunk_for: Option<Live>,
     /// The last shrinking has postponed its rewrite.
     is_rewrite_postponed: bool,
-    /// The bytes of redb's file at the last look.
-    last_pages: Option<u64>,
+    /// The live rows at the last look.
+    last_live: Live,
+    /// See [`growth`].
+    growth: usize,
 }
 
 impl Reclaimer {
@@ -78,8 +83,14 @@ impl Reclaimer {
             last_rows: (0, 0),
             shrunk_for: None,
             is_rewrite_postponed: false,
-            last_pages: None,
+            last_live: Live::default(),
+            growth: 1,
         }
+    }
+
+    /// The [factor](growth::factor) that the last look has found.
+    pub(super) fn growth(&self) -> usize {
+        self.growth
     }
 
     /// See [`Engine::look_for_slack`](super::Engine::look_for_slack).
@@ -93,6 +104,8 @@ impl Reclaimer {
         // A disk that cannot be measured does not count as full.
         let available = disk.space(folder_of(path)).map_or(u64::MAX, |space| space.available);
         let (slack, due) = self.decide(&mut engine, (disk, path), live, available)?;
+        let spare_bytes = available.saturating_sub(self.reserve);
+        self.growth = growth::factor(engine.tree.sizes(), engine.tree.file_bytes(), spare_bytes);
         let remedy = engine.remedies.due();
         let needed = engine.remedies.space_awaited().max(self.reserve / 2);
         let has_space = available >= needed;
@@ -115,17 +128,18 @@ impl Reclaimer {
     ) -> Result<(u64, Option<Shrinking>), EngineError> {
         let is_short = available < self.reserve;
         let pages = occupied(disk, path)?;
+        let pages_before = tree.note_file_bytes(pages);
         let live = match live {
             Some(live) => live,
             None if pages > self.slack_bytes_max => Live { rows: 0, logs: tree.bytes_used()? / PAGES_PER_ROWS },
             None => return Ok((0, None)),
         };
-        match self.last_pages.replace(pages) {
+        if pages_before == 0 && is_short {
             // A start knows nothing of the free pages, and a full disk cannot do without them.
-            None if is_short => calibrate(tree, *backlog, live, tree.bytes_used()?)?,
-            // The file grows when it has no free page.
-            Some(before) if pages > before => calibrate(tree, *backlog, live, pages)?,
-            _ => {}
+            calibrate(tree, *backlog, live, tree.bytes_used()?)?;
+        } else if pages != pages_before {
+            // The file grows when it has no free page, and a rewrite leaves none.
+            calibrate(tree, *backlog, live, pages)?;
         }
         // Rows that were deleted during a shrinking need another one.
         if let Some(earlier) = self.shrunk_for.take() {
@@ -148,8 +162,12 @@ impl Reclaimer {
         if self.is_rewrite_postponed && !may_postpone(tree, pages, available, self.reserve) {
             return Ok((slack, shrinking(LIVE_SHARE)));
         }
+        // A rewrite during a large deletion would copy the rows that are about to go.
+        let live_before = std::mem::replace(&mut self.last_live, live).rows;
+        let is_falling = live.rows < live_before - live_before / FALLING_PART;
         // Under load the flushes collect garbage by themselves, at a third of the cost.
-        if growth > self.slack_bytes_max.max(occupied / GROWN_PART) && (is_calm || slack > occupied / 2) {
+        if growth > self.slack_bytes_max.max(occupied / GROWN_PART) && (is_calm || slack > occupied / 2 && !is_falling)
+        {
             return Ok((slack, shrinking(LIVE_SHARE)));
         }
         let is_due = is_idle && count_removals() >= REMOVALS_MIN.get() || take_are_scans_slow(health, *backlog);

@@ -175,10 +175,12 @@ impl Shrinking {
             // Below five eighths of its reserve a store takes no writes, however much slack it has. Only the rewrite
             // can end that, so it may take all but the space for a flush.
             let kept = if available < self.reserve / 8 * 5 { flush_bytes } else { self.reserve / 2 };
-            let needed = PAGES_PER_ROWS * rows_in_tree(tree, self.live)?;
+            let rows = rows_in_tree(tree, self.live)?;
+            let needed = PAGES_PER_ROWS * rows;
+            // The copy has full leaves, so it is no less dense than this file has ever been.
+            let copy = (rows as f64 * tree.density()) as u64;
             let slack_max = if available < self.reserve { self.reserve / 16 } else { u64::MAX };
-            let is_wasteful =
-                before.saturating_sub(needed) > self.slack_bytes_max.min(slack_max).max(needed / WASTED_PART);
+            let is_wasteful = before.saturating_sub(copy) > self.slack_bytes_max.min(slack_max).max(copy / WASTED_PART);
             let is_repair = self.remedy == Remedy::Rewrite;
             let is_postponed = is_wasteful && !is_repair && may_postpone(tree, before, available, self.reserve);
             probe!(DiskSpace, is_postponed, "a rewrite waits for the views of the file that the last one replaced");

@@ -16,6 +16,7 @@ use bytes::Bytes;
 
 use super::{
     EngineError, Outline, Table,
+    heads::NewHead,
     health::Health,
     key::Key,
     memtable::layers::{self, Layer},
@@ -31,6 +32,8 @@ pub struct DamagedValue {
     /// Its key.
     pub key: Bytes,
     pointer: ValuePointer,
+    /// That of the row with its newer head, if it has one.
+    joined: Option<Outline>,
 }
 
 impl DamagedValue {
@@ -53,6 +56,11 @@ impl DamagedValue {
     pub(crate) fn outline(&self) -> Outline {
         self.pointer.outline()
     }
+
+    /// That of the row as a command finds it.
+    pub(crate) fn visible_outline(&self) -> Outline {
+        self.joined.unwrap_or_else(|| self.outline())
+    }
 }
 
 /// The search for damaged values and their copies, in the state after one commit.
@@ -68,8 +76,21 @@ impl<'a> Repair<'a> {
     }
 
     pub fn listed(&self) -> Vec<DamagedValue> {
-        let values = self.health.damage.values();
-        values.values().map(|(key, pointer)| DamagedValue { key: key.clone(), pointer: *pointer }).collect()
+        let values = Vec::from_iter(self.health.damage.values().values().cloned());
+        values
+            .into_iter()
+            .map(|(key, pointer)| DamagedValue { joined: self.joined_outline(&key), key, pointer })
+            .collect()
+    }
+
+    fn joined_outline(&self, key: &[u8]) -> Option<Outline> {
+        let head = match layers::find(&self.layers, Table::Heads, key) {
+            Some(change) => change.clone(),
+            // The engine keeps an error of the disk.
+            None if self.tables.heads > Some(0) => self.tables.get(Table::Heads, &Key::new(key)).ok()?,
+            None => None,
+        };
+        NewHead::parse(&head?)?.outline()
     }
 
     pub fn is_current(&self, damaged: &DamagedValue) -> Result<bool, EngineError> {
@@ -100,7 +121,7 @@ pub fn write_again(
     damaged: &DamagedValue,
     copy: Option<Bytes>,
 ) -> Result<bool, EngineError> {
-    let DamagedValue { key, pointer } = damaged;
+    let DamagedValue { key, pointer, .. } = damaged;
     let is_listed = health.damage.values().get(&pointer.offset).is_some_and(|(_, own)| own == pointer);
     let Some(values) = tree.tables().values.as_ref().filter(|_| is_listed) else { return Ok(false) };
     let value = copy.or_else(|| values.read(Table::Data, key, pointer).ok());

@@ -68,7 +68,7 @@ impl Salvage {
             long_values = Some(Arc::new(ValueLog::new(file, path, health.clone())));
         }
         let layers = found.into_iter().map(|found| Arc::new(found.rows)).collect();
-        let view = View::new(Tables::open(&database, deferred, long_values)?, layers);
+        let view = View::new(Tables::open(&database, deferred, long_values)?, layers, Default::default());
         let outdated = if is_whole { outdated } else { Some(KeyRange::all()) };
         Ok(Salvage { view, outdated, health, _database: database })
     }

@@ -36,7 +36,10 @@ use crate::{
     engine::{
         EngineError,
         health::Health,
-        tree::cold_pages::{self, OnMiss},
+        tree::{
+            cold_pages::{self, OnMiss},
+            wide_reads::WideReads,
+        },
     },
     env::{File, ReadFault},
     released::sentences::ZEROED,
@@ -74,6 +77,7 @@ pub struct Backend<F: File> {
     /// Checksums that the file lacks, by their positions. redb writes its pages one by one and in no order, and
     /// neighbours share a write here.
     unwritten: Mutex<BTreeMap<usize, [u8; SUM_BYTES]>>,
+    wide_reads: Mutex<WideReads>,
 }
 
 /// Whether a file lacks the mark of this layout, as those before format 10 do.
@@ -158,7 +162,7 @@ pub fn check(first: usize, blocks: &[u8], sums: &[u8], unwritten: Unwritten) -> 
 impl<F: File> Backend<F> {
     pub fn new(file: F, health: Arc<Health>) -> Backend<F> {
         file.expect_scattered_use();
-        Backend { file, health, unwritten: Mutex::default() }
+        Backend { file, health, unwritten: Mutex::default(), wide_reads: Mutex::default() }
     }
 
     fn unwritten(&self) -> MutexGuard<'_, BTreeMap<usize, [u8; SUM_BYTES]>> {
@@ -209,7 +213,7 @@ impl<F: File> Backend<F> {
             let (Position { sum, block }, mut sums) = (position(run.start), vec![0; run.len() * SUM_BYTES]);
             let (block, sum_at) = ((block as u64, part.len()), (sum as u64, sums.len()));
             if !self.file.read_cached_at(block.0, part)? {
-                self.miss(&[block, sum_at]);
+                self.miss(&[self.widen(block), sum_at]);
                 self.file.read_at(block.0, part)?;
             }
             if self.unwritten().range(sum..sum + sums.len()).next().is_some() {
@@ -224,11 +228,21 @@ impl<F: File> Backend<F> {
         Ok(())
     }
 
+    /// The offset and length to read for cold blocks.
+    #[cold]
+    fn widen(&self, (offset, bytes): (u64, usize)) -> (u64, usize) {
+        if OnMiss::current() != OnMiss::ReadWide {
+            return (offset, bytes);
+        }
+        let read = self.wide_reads.lock().unwrap_or_else(PoisonError::into_inner).widen(offset..offset + bytes as u64);
+        (read.start, (read.end - read.start) as usize)
+    }
+
     /// The first of these offsets and lengths is in no cache. It returns only if the read is to wait for the disk.
     #[cold]
     fn miss(&self, needed: &[(u64, usize)]) {
         self.health.note_miss();
-        if OnMiss::current() == OnMiss::ReadAhead {
+        if OnMiss::current().reads_ahead() {
             needed.iter().for_each(|(offset, bytes)| self.file.read_ahead(*offset, *bytes as u64));
         }
         if OnMiss::current() != OnMiss::Wait {
@@ -297,10 +311,7 @@ impl<F: File> StorageBackend for Backend<F> {
         if is_aligned(offset, out.len()) {
             let read = self.read_blocks(offset as usize / BLOCK_BYTES, out, Unwritten::AreDamage);
             // redb reads nothing more after an error, and perhaps nobody needs the page that was read ahead.
-            if read
-                .as_ref()
-                .is_err_and(|error| ReadFault::of(error).is_some() && OnMiss::current() == OnMiss::ReadAhead)
-            {
+            if read.as_ref().is_err_and(|error| ReadFault::of(error).is_some() && OnMiss::current().reads_ahead()) {
                 cold_pages::leave_redb();
             }
             return self.kept(read);

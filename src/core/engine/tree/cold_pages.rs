@@ -31,6 +31,10 @@ const PAGES_AT_ONCE: usize = 128;
 const ROUNDS_MAX: usize = 8;
 /// A lookup in a cached leaf finds only the next row. So many lookups count as one leaf.
 const LOOKUPS_PER_LEAF: usize = 32;
+/// A scan that needs fewer leaves would waste most of a wide read.
+const WIDE_LEAVES_MIN: usize = 8;
+/// A scan looks no further ahead than so many cached leaves in a row.
+const CACHED_LEAVES_MAX: usize = 2;
 
 thread_local! {
     static ON_MISS: Cell<OnMiss> = const { Cell::new(OnMiss::Wait) };
@@ -48,6 +52,8 @@ pub enum OnMiss {
     Leave,
     /// It lets the system begin the read, and unwinds.
     ReadAhead,
+    /// The same, and the read may take in the [neighbours](super::wide_reads) of the page.
+    ReadWide,
 }
 
 /// The payload of that unwinding.
@@ -56,6 +62,10 @@ struct ColdPage;
 impl OnMiss {
     pub fn current() -> OnMiss {
         ON_MISS.get()
+    }
+
+    pub fn reads_ahead(self) -> bool {
+        matches!(self, OnMiss::ReadAhead | OnMiss::ReadWide)
     }
 
     /// Runs a `read` of a read transaction. `None` if it has met a cold page, after which its iterators are useless.
@@ -139,22 +149,29 @@ impl Pages {
     }
 
     /// Begins to read the first cold page on the way to `key`.
-    fn look_up(&self, key: &[u8], order: Order) -> Result<Lookup, EngineError> {
+    fn look_up(&self, key: &[u8], order: Order, on_miss: OnMiss) -> Result<Lookup, EngineError> {
         SIDE.set(order);
-        let found = OnMiss::ReadAhead.run(|| self.0.get(key).map(drop));
+        let found = on_miss.run(|| self.0.get(key).map(drop));
         let bound = BOUND.take();
         Ok(Lookup { is_cold: found.transpose().map_err(EngineError::disk)?.is_none(), bound })
     }
 
     /// Begins to read about so many of the first `leaves` that a scan of `range` needs.
     pub fn read_ahead(&self, range: &KeyRange, order: Order, leaves: usize) -> Result<(), EngineError> {
+        let on_miss = if leaves >= WIDE_LEAVES_MIN { OnMiss::ReadWide } else { OnMiss::ReadAhead };
         let mut key = order.beginning(range).to_vec();
         let mut lookups_left = leaves * LOOKUPS_PER_LEAF;
+        let mut cached = 0;
         // No key leads to the end of all keys. That scan waits for its last leaf, and reads ahead from there.
         while lookups_left > 0 && (order == Order::Ascending || !key.is_empty()) {
-            let Lookup { is_cold, bound: Some(bound) } = self.look_up(&key, order)? else { break };
+            let Lookup { is_cold, bound: Some(bound) } = self.look_up(&key, order, on_miss)? else { break };
             probe!(Engine, is_cold && key != order.beginning(range), "a scan has several leaves under way");
             lookups_left = lookups_left.saturating_sub(if is_cold { LOOKUPS_PER_LEAF } else { 1 });
+            cached = if is_cold { 0 } else { cached + 1 };
+            // A wide read has brought the next leaves, and each of their rows would cost a lookup.
+            if on_miss == OnMiss::ReadWide && cached > CACHED_LEAVES_MAX * LOOKUPS_PER_LEAF {
+                break;
+            }
             key = bound;
             if order == Order::Ascending {
                 key.push(0);
@@ -173,7 +190,7 @@ impl Pages {
             while let [key, others @ ..] = rest
                 && pages < PAGES_AT_ONCE
             {
-                let Lookup { is_cold, bound } = self.look_up(key, Order::Ascending)?;
+                let Lookup { is_cold, bound } = self.look_up(key, Order::Ascending, OnMiss::ReadAhead)?;
                 let same_page = 1 + others.partition_point(|key| bound.as_ref().is_none_or(|bound| **key <= **bound));
                 if is_cold {
                     cold.extend(&rest[..same_page]);

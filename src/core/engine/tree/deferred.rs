@@ -59,6 +59,8 @@ impl<'a> Row<'a> {
 pub struct Run {
     flush: FlushNumber,
     bytes: Vec<u8>,
+    /// The offset of each [`FENCE_ROWS`]-th row.
+    fences: Vec<u32>,
 }
 
 impl Run {
@@ -71,14 +73,18 @@ impl Run {
             bytes.put_slice(key);
             bytes.put_slice(value.unwrap_or_default());
         }
+        Run::of_bytes(flush, bytes)
+    }
+
+    fn of_bytes(flush: FlushNumber, mut bytes: Vec<u8>) -> Run {
         bytes.shrink_to_fit();
-        Run { flush, bytes }
+        let run = Run { flush, bytes, fences: Vec::new() };
+        Run { fences: run.rows().step_by(FENCE_ROWS.get()).map(|(offset, _)| offset).collect(), ..run }
     }
 
     /// The run with these [`Self::encoded`] bytes; `None` if they end inside a row.
-    pub fn decode(flush: FlushNumber, mut bytes: Vec<u8>) -> Option<Run> {
-        bytes.shrink_to_fit();
-        let run = Run { flush, bytes };
+    pub fn decode(flush: FlushNumber, bytes: Vec<u8>) -> Option<Run> {
+        let run = Run::of_bytes(flush, bytes);
         (run.rows().map(|(_, row)| row.bytes()).sum::<usize>() == run.bytes.len()).then_some(run)
     }
 
@@ -88,8 +94,19 @@ impl Run {
 
     /// Its rows, each with its offset.
     fn rows(&self) -> impl Iterator<Item = (u32, Row<'_>)> {
-        let mut rest = &self.bytes[..];
+        self.rows_at(0)
+    }
+
+    fn rows_at(&self, offset: u32) -> impl Iterator<Item = (u32, Row<'_>)> {
+        let mut rest = &self.bytes[offset as usize..];
         std::iter::from_fn(move || Some(((self.bytes.len() - rest.len()) as u32, Row::take(&mut rest)?)))
+    }
+
+    /// Its keys from `first` on.
+    fn keys_from<'a>(&'a self, first: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
+        let is_before = |offset: &u32| self.rows_at(*offset).next().is_some_and(|(_, row)| row.key < first);
+        let offset = self.fences[..self.fences.partition_point(is_before)].last().copied().unwrap_or(0);
+        self.rows_at(offset).map(|(_, row)| row.key).skip_while(move |key| *key < first)
     }
 }
 
@@ -185,6 +202,11 @@ impl Deferred {
     /// The flush and the bytes of each of those runs.
     pub fn runs(&self) -> impl Iterator<Item = (FlushNumber, usize)> {
         self.runs.iter().map(|run| (run.flush, run.bytes.len()))
+    }
+
+    /// The keys from `first` to `last` in those runs, also of rows that were moved or replaced.
+    pub fn keys_of_runs<'a>(&'a self, first: &'a [u8], last: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
+        self.runs.iter().flat_map(move |run| run.keys_from(first).take_while(move |key| *key <= last))
     }
 
     /// Bytes of the list of rows, which no other flush shares.

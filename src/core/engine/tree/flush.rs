@@ -5,9 +5,9 @@
 //! In format 12 a flush has four steps; in format 11 only the last one.
 //! 1. It reads [extents](value_log::extents) that are mostly garbage, and adds their live values to its rows.
 //! 2. It writes the long [values](value_log), and syncs them.
-//! 3. It exchanges its users' keys for a slice of the [deferred](super::deferred) ones.
-//! 4. It writes its rows to redb. Only the first and the last part are durable commits, whose cost grows with the file:
-//!    the first frees the pages that the flush before has replaced.
+//! 3. It exchanges its users' keys for a slice of the [deferred](super::deferred) ones, unless they are [`dense`].
+//! 4. It writes its rows to redb. The cost of a durable commit grows with the file, so most parts are none. The last one
+//!    is, and the first if it frees more bytes of the pages that the flush before has replaced than it writes.
 
 use std::sync::Arc;
 
@@ -23,6 +23,7 @@ use crate::{
         numbers::FlushNumber,
         tree::{
             deferred::{Deferred, Run, Span},
+            dense,
             flushed::Tables,
             mark::put_mark,
             rows::{ROW_BYTES, Row, write_rows_prefetched},
@@ -53,6 +54,8 @@ const KEYS_PER_DEFERRED: f64 = 6.0;
 const RUNS_MIN: f64 = 3.0;
 /// Deferred rows may keep extents of so many segments from being freed, and of half the live bytes more.
 const KEPT_SEGMENTS: u64 = 8;
+/// A durable commit saves the state of redb's allocator, which is about this part of the file.
+const ALLOCATOR_PART: u64 = 8192;
 
 /// A flush under way.
 pub struct Flush {
@@ -61,6 +64,8 @@ pub struct Flush {
     before: Arc<Tables>,
     /// Ascending. Step 2 turns values into rows as redb has them.
     rows: Vec<Row>,
+    /// From step 4 on, whether each of the first rows is [`dense`]. The others are not.
+    are_dense: Vec<bool>,
     /// The first row of the next part.
     next: usize,
     step: Step,
@@ -72,6 +77,8 @@ pub struct Flush {
     pub(super) slice_min: usize,
     /// The slice ends where redb would get more rows than these, each of which may take a page.
     pub(super) tree_rows_max: usize,
+    /// Bytes of the pages that its parts have replaced, at most about.
+    replaced_bytes: usize,
     /// The parts that are done, and all of them, about.
     parts: (usize, usize),
     segment_bytes: usize,
@@ -110,12 +117,14 @@ impl Flush {
             number: tree.last_flush,
             before,
             rows: layers::sorted(layers),
+            are_dense: Vec::new(),
             next: 0,
             step,
             mark,
             sparse: Vec::new(),
             slice_min: if must_hurry { tree.sizes.segment_rows } else { 0 },
             tree_rows_max: usize::MAX,
+            replaced_bytes: 0,
             parts: (0, 0),
             segment_bytes,
         };
@@ -273,7 +282,13 @@ impl Flush {
     fn defer(&mut self, bytes_max: usize) -> Result<(), EngineError> {
         let keys =
             self.rows.partition_point(|row| row.0 < Table::Data)..self.rows.partition_point(|row| row.0 <= Table::Data);
-        let rows = self.rows[keys.clone()].iter().map(|(_, key, value)| (&key[..], value.as_deref()));
+        // A flush that is short of space cannot afford a copy of each page that they change.
+        let are_dense = match self.tree_rows_max {
+            usize::MAX => dense::find(&self.rows[keys.clone()], &self.before)?,
+            _ => vec![false; keys.len()],
+        };
+        let scattered = self.rows[keys.clone()].iter().zip(&are_dense).filter(|(_, is_dense)| !**is_dense);
+        let rows = scattered.map(|((_, key, value), _)| (&key[..], value.as_deref()));
         let run = Arc::new(Run::new(self.number, rows));
         let by_rows = keys.len() as f64 * KEYS_PER_DEFERRED / self.before.keys_in_tree()?.max(1) as f64;
         // A run stays for a whole round, and a row waits for half of one on average.
@@ -286,7 +301,12 @@ impl Flush {
         let slice_max = self.tree_rows_max.saturating_sub(self.rows.len() - keys.len());
         let (left, slice) = self.before.deferred.exchange(run.clone(), share, (self.slice_min, slice_max));
         probe!(Engine, left.oldest.is_some_and(|oldest| oldest < self.number), "rows of several flushes are deferred");
-        self.rows.splice(keys, slice.rows.into_iter().map(|(key, value)| (Table::Data, key, value)));
+        let mut moved = Vec::from_iter(self.rows.drain(keys.clone()).zip(are_dense).filter(|(_, is_dense)| *is_dense));
+        moved.extend(slice.rows.into_iter().map(|(key, value)| ((Table::Data, key, value), false)));
+        moved.sort_by(|(a, _), (b, _)| a.1.cmp(&b.1));
+        self.are_dense = vec![false; keys.start];
+        self.are_dense.extend(moved.iter().map(|(_, is_dense)| is_dense));
+        self.rows.splice(keys.start..keys.start, moved.into_iter().map(|(row, _)| row));
         (self.next, self.step) = (0, Step::Tree(run, slice.spans, Arc::new(left)));
         Ok(())
     }
@@ -304,7 +324,9 @@ impl Flush {
         self.next = part.end;
         let mut transaction = tree.database.begin_write().map_err(EngineError::disk)?;
         let has_pointers = self.before.values.is_some();
-        write_rows_prefetched(&transaction, &self.rows[part], &self.before, &mut tree.extents, &tree.health)?;
+        let rows = (&self.rows[part.clone()], self.are_dense.get(part.start..).unwrap_or_default());
+        self.replaced_bytes +=
+            write_rows_prefetched(&transaction, rows, &self.before, &mut tree.extents, &tree.health)?;
         planted!(MarkTooSoon if !is_last, self.mark.into_iter().try_for_each(|mark| put_mark(&transaction, mark))?);
         if let Some(mark) = self.mark.filter(|_| is_last) {
             put_mark(&transaction, mark)?;
@@ -322,8 +344,9 @@ impl Flush {
         if has_pointers {
             tree.extents.save(&transaction).map_err(EngineError::disk)?;
         }
-        planted!(MarkTooSoon, let is_first = true);
-        match is_first || is_last {
+        let frees_much = is_first && tree.replaced_bytes as u64 >= tree.file_bytes / ALLOCATOR_PART;
+        planted!(MarkTooSoon, let frees_much = true);
+        match frees_much || is_last {
             // With quick repair the file opens at once after a crash, however large it is.
             true => transaction.set_quick_repair(true),
             false => transaction.set_durability(Durability::None).map_err(EngineError::disk)?,
@@ -332,6 +355,7 @@ impl Flush {
         if !is_last {
             return Ok(false);
         }
+        tree.replaced_bytes = self.replaced_bytes;
         tree.rewrite.iter().try_for_each(|rewrite| {
             planted!(RewriteWithoutFlushes, return Ok(()));
             rewrite.write(&self.rows, &self.before)

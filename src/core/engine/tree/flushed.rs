@@ -8,11 +8,12 @@ use redb::{Database, ReadTransaction, ReadableDatabase as _};
 
 use crate::{
     engine::{
-        EngineError, Table,
+        EngineError, INDEX_FORMAT, Outline, Table,
         key::Key,
         tree::{
             deferred::Deferred,
             index::{self, Flagged, Index},
+            mark::format_in,
             table::{Definition, TreeTable},
         },
         value_log::{Glimpse, Stored, ValueLog, pointer::ValuePointer},
@@ -30,11 +31,18 @@ pub struct Tables {
     pub heads: Option<u64>,
     /// `None` before format 14.
     pub index: Option<Index>,
+    /// False before format 15.
+    pub allows_lasting_heads: bool,
 }
 
 /// The form in which a read gives a value.
 pub trait Scanned: From<Bytes> {
     fn read(tables: &Tables, table: Table, key: &[u8], row: Stored) -> Result<Self, EngineError>;
+
+    /// `None` if the reader needs the value.
+    fn of_outline(_: Outline) -> Option<Self> {
+        None
+    }
 }
 
 impl Scanned for Bytes {
@@ -71,6 +79,10 @@ impl Scanned for Glimpse {
             Stored::Pointer(pointer) => Glimpse::Long(pointer.outline()),
         })
     }
+
+    fn of_outline(outline: Outline) -> Option<Glimpse> {
+        Some(Glimpse::Long(outline))
+    }
 }
 
 impl Tables {
@@ -84,13 +96,22 @@ impl Tables {
         let mut rows = open_rows(&transaction, Table::definition)?;
         rows.extend(TreeTable::open(&transaction, Table::Heads.definition(), Table::Heads)?);
         let heads = rows.get(Table::Heads as usize).map(|heads| heads.len()).transpose()?;
-        Ok(Arc::new(Tables { rows, deferred, values, heads, index: Index::open(&transaction)? }))
+        let index = Index::open(&transaction)?;
+        let allows_lasting_heads = format_in(&transaction)? > INDEX_FORMAT;
+        Ok(Arc::new(Tables { rows, deferred, values, heads, index, allows_lasting_heads }))
     }
 
     /// The tables of an older format, which have other names.
     pub fn open_as(database: &Database, definition: fn(Table) -> Definition) -> Result<Arc<Tables>, EngineError> {
         let rows = open_rows(&Arc::new(database.begin_read().map_err(EngineError::disk)?), definition)?;
-        Ok(Arc::new(Tables { rows, deferred: Arc::default(), values: None, heads: None, index: None }))
+        Ok(Arc::new(Tables {
+            rows,
+            deferred: Arc::default(),
+            values: None,
+            heads: None,
+            index: None,
+            allows_lasting_heads: false,
+        }))
     }
 
     /// The number of users' keys in the B-tree.

@@ -5,6 +5,7 @@ mod audit;
 pub mod backend;
 mod cold_pages;
 pub mod deferred;
+mod dense;
 pub mod files;
 mod flush;
 pub mod flushed;
@@ -16,6 +17,7 @@ pub mod rewrite;
 pub mod rows;
 pub mod runs;
 mod table;
+mod wide_reads;
 
 use std::{path::Path, sync::Arc};
 
@@ -34,7 +36,7 @@ use self::{
     runs::{Merge, RUNS},
 };
 use super::{
-    EngineError, FORMAT_VERSION, HEADS_FORMAT, Sizes, Table, VALUES_FORMAT,
+    EngineError, FORMAT_VERSION, HEADS_FORMAT, INDEX_FORMAT, Sizes, Table, VALUES_FORMAT,
     health::Health,
     memtable::layers::Layer,
     numbers::{FlushNumber, StateNumber},
@@ -73,13 +75,17 @@ pub struct Tree {
     retired: Retired,
     /// The bytes of redb's file for a byte of rows, when it was fullest.
     density: f64,
+    /// The bytes of redb's file when it was last measured.
+    file_bytes: u64,
+    /// Bytes of the pages that the last flush has replaced, at most about.
+    replaced_bytes: usize,
     sizes: Sizes,
     health: Arc<Health>,
 }
 
 /// The reason for a checkpoint.
 pub enum Occasion {
-    /// redb gets at most so many rows, each of which may take a page.
+    /// redb gets at most so many rows, each of which may split a full page.
     Start { tree_rows_max: usize },
     /// A batch does not fit the journal. That may happen again and again, so that no other flush collects garbage.
     Commit,
@@ -105,6 +111,8 @@ impl Tree {
             rewrite: None,
             retired: Retired::default(),
             density: PAGES_PER_ROWS as f64,
+            file_bytes: 0,
+            replaced_bytes: 0,
             sizes,
             health,
         })
@@ -156,7 +164,7 @@ impl Tree {
             let rows = merge.take(&begin_read(&self.database)?, self.sizes.segment_rows).map_err(EngineError::disk)?;
             let mut transaction = self.database.begin_write().map_err(EngineError::disk)?;
             transaction.set_quick_repair(true);
-            write_rows_prefetched(&transaction, &rows, &self.tables, &mut self.extents, &self.health)?;
+            write_rows_prefetched(&transaction, (&rows, &[]), &self.tables, &mut self.extents, &self.health)?;
             self.extents.save(&transaction).map_err(EngineError::disk)?;
             if rows.is_empty() {
                 runs::remove_before(FlushNumber::MAX, &transaction).map_err(EngineError::disk)?;
@@ -222,7 +230,12 @@ impl Tree {
     /// Raises the file from format 13 to 14.
     pub fn add_index(&mut self) -> Result<(), EngineError> {
         let has_rows = self.tables.keys_in_tree()? > 0;
-        self.raise_to(FORMAT_VERSION, |transaction| Index::create(transaction, has_rows))
+        self.raise_to(INDEX_FORMAT, |transaction| Index::create(transaction, has_rows))
+    }
+
+    /// Raises the file from format 14 to 15.
+    pub fn add_lasting_heads(&mut self) -> Result<(), EngineError> {
+        self.raise_to(FORMAT_VERSION, |_| Ok(()))
     }
 
     fn raise_to(
@@ -267,10 +280,12 @@ impl Tree {
         self.flush.as_ref().map(Flush::share_done)
     }
 
-    /// Begins the flush of these layers, the oldest of which comes first. `mark` is that of their last batch.
-    pub fn begin_flush(&mut self, layers: &[Arc<Layer>], mark: Mark) {
+    /// Begins the flush of these layers, the oldest of which comes first. `mark` is that of their last batch. redb
+    /// gets at most `tree_rows_max` rows.
+    pub fn begin_flush(&mut self, layers: &[Arc<Layer>], mark: Mark, tree_rows_max: usize) {
         assert!(!self.is_flushing(), "two flushes are under way");
         let mut flush = Flush::begin(self, layers.iter().map(|layer| &**layer), Some(mark));
+        flush.tree_rows_max = tree_rows_max;
         flush.collect_garbage(self);
         self.flush = Some(flush);
     }
@@ -362,6 +377,15 @@ impl Tree {
 
     pub fn density(&self) -> f64 {
         self.density
+    }
+
+    pub fn file_bytes(&self) -> u64 {
+        self.file_bytes
+    }
+
+    /// The file occupies so many bytes. Gives the last such figure, or zero.
+    pub fn note_file_bytes(&mut self, bytes: u64) -> u64 {
+        std::mem::replace(&mut self.file_bytes, bytes)
     }
 
     /// The file has been seen with this density.

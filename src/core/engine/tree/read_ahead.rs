@@ -28,6 +28,8 @@ const COLD_ROWS_MAX: usize = 1024;
 const BYTES_MAX: Threshold<u64> = threshold!("read-ahead-bytes", 64 << 10);
 /// Bytes between two values that are cheaper to read than another system call.
 const GAP_BYTES_MAX: u64 = 4 << 10;
+/// Bytes that a long scan reads for a cold value at least. The system must keep so many of each extent in its cache.
+const WINDOW_BYTES: u64 = 32 << 10;
 
 /// A value, or the pointer from which it has yet to be read.
 pub enum Located {
@@ -108,7 +110,12 @@ impl<I: Iterator<Item = Row<Located>>> ReadAhead<I> {
             return Ok(());
         }
         self.next_rows = (2 * self.next_rows).clamp(ROWS_MAX, COLD_ROWS_MAX);
-        cold_runs.iter().copied().flatten().for_each(|(pointer, _)| self.tables.long_values().read_ahead(pointer));
+        // The later rows of a long scan have their values behind these, in the same extents.
+        let bytes_min = if self.next_rows == COLD_ROWS_MAX { WINDOW_BYTES } else { 0 };
+        for run in &cold_runs {
+            let start = run[0].0.offset;
+            self.tables.long_values().read_ahead(start, bytes_min.max(end(&run[run.len() - 1].0) - start));
+        }
         cold_runs.into_iter().try_for_each(|run| self.read_run(run, true).map(drop))
     }
 

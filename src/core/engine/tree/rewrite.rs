@@ -35,7 +35,7 @@ use crate::{
 /// A copy under way.
 pub struct Rewrite {
     database: Database,
-    /// The next row to copy: the place of its table in [`Table::ALL`], and its key.
+    /// The next row to copy: the place of its table in [`Table::JOURNALED`], and its key.
     next: (usize, Vec<u8>),
 }
 
@@ -61,7 +61,8 @@ impl Rewrite {
     /// Copies about `bytes` of the rows of `old`. Whether there are more.
     pub fn copy_part(&mut self, old: &Tables, mut bytes: usize) -> Result<bool, EngineError> {
         let mut rows = Vec::new();
-        while let Some(&table) = Table::ALL.get(self.next.0).filter(|_| bytes > 0) {
+        let tables = if old.heads.is_some() { Table::JOURNALED } else { Table::ALL };
+        while let Some(&table) = tables.get(self.next.0).filter(|_| bytes > 0) {
             let mut cursor = old.in_tree(table).cursor(&self.next.1, &[]);
             while let Some((key, value)) = cursor.peek()?.filter(|_| bytes > 0) {
                 bytes = bytes.saturating_sub(ROW_BYTES + key.len() + value.len());
@@ -73,7 +74,7 @@ impl Rewrite {
                 None => (self.next.0 + 1, Vec::new()),
             };
         }
-        self.write(&rows, old).map(|()| self.next.0 < Table::ALL.len())
+        self.write(&rows, old).map(|()| self.next.0 < tables.len())
     }
 
     /// Completes the new file, durably.
@@ -92,9 +93,12 @@ impl Rewrite {
 
 /// Copies the tables of the engine itself.
 fn copy_own_tables(from: &ReadTransaction, to: &WriteTransaction) -> Result<(), EngineError> {
-    copy(Table::Heads.definition(), from, to)?;
-    // The index of the copy has followed its rows, and may have none.
-    if from.list_tables().map_err(EngineError::disk)?.any(|table| table.name() == INDEX.name()) {
+    // These two have been copied with the rows, and may have none.
+    let names = Vec::from_iter(from.list_tables().map_err(EngineError::disk)?.map(|table| table.name().to_owned()));
+    if names.iter().any(|name| name == Table::Heads.definition().name()) {
+        to.open_table(Table::Heads.definition()).map_err(EngineError::disk)?;
+    }
+    if names.iter().any(|name| name == INDEX.name()) {
         Index::create(to, false).map_err(EngineError::disk)?;
     }
     copy(MARK, from, to)?;

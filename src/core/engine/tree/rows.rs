@@ -1,7 +1,9 @@
 //! Writes changed rows into a transaction of redb.
 
+use std::ops::Bound;
+
 use bytes::Bytes;
-use redb::WriteTransaction;
+use redb::{ReadableTable as _, WriteTransaction};
 
 use crate::{
     engine::{
@@ -9,6 +11,7 @@ use crate::{
         health::Health,
         key::Key,
         tree::{
+            backend::BLOCK_BYTES,
             flushed::Tables,
             index::{Index, is_stored_flagged},
         },
@@ -22,6 +25,9 @@ use crate::{
 /// Rows whose leaves are read side by side.
 const PREFETCHED_ROWS: Threshold<usize> = threshold!("flush-prefetch-rows", 256);
 
+/// So many rows that are neighbours in the tree are worth a cursor.
+const NEIGHBOURS_MIN: Threshold<usize> = threshold!("cursor-rows", 16);
+
 /// Bytes that a row costs redb beside its key and its value, about.
 pub const ROW_BYTES: usize = 64;
 
@@ -29,55 +35,142 @@ pub const ROW_BYTES: usize = 64;
 pub type Row = (Table, Key, Option<Bytes>);
 
 /// Writes rows, removals included: an earlier flush that ended in the middle may have written the row. `on_change` gets
-/// table, key, the old row and the new one.
+/// table, key, the old row and the new one. Gives the bytes of the pages that it has replaced, at most about.
 pub fn write_rows(
     transaction: &WriteTransaction,
     rows: &[Row],
     index: Option<&Index>,
     mut on_change: impl FnMut(Table, &[u8], Option<&[u8]>, Option<&[u8]>) -> Result<(), EngineError>,
-) -> Result<(), EngineError> {
+) -> Result<usize, EngineError> {
+    let mut replaced_bytes = 0;
     for rows in rows.chunk_by(|a, b| a.0 == b.0) {
         let mut open = transaction.open_table(rows[0].0.definition()).map_err(EngineError::disk)?;
         let mut reflagged = Vec::new();
-        for (table, key, new) in rows {
-            planted!(FlushNoRemovals if new.is_none(), continue);
-            let old = match new {
-                Some(new) => open.insert(&key[..], &new[..]),
-                None => open.remove(&key[..]),
-            };
-            let old = old.map_err(EngineError::disk)?;
-            let (old, new) = (old.as_ref().map(|old| old.value()), new.as_deref());
+        let mut note = |nth: usize, old: Option<&[u8]>| {
+            let (table, key, new) = &rows[nth];
+            let new = new.as_deref();
             if index.is_some() && *table == Table::Data {
                 let is_flagged = new.is_some_and(is_stored_flagged);
                 if is_flagged != old.is_some_and(is_stored_flagged) {
                     reflagged.push((&key[..], is_flagged));
                 }
             }
-            on_change(*table, key, old, new)?;
-        }
+            replaced_bytes += old.map_or(0, |old| key.len() + old.len());
+            on_change(*table, key, old, new)
+        };
+        let lookups = write_table(&mut open, rows, &mut note)?;
+        replaced_bytes += lookups * BLOCK_BYTES;
         if let Some(index) = index.filter(|_| !reflagged.is_empty()) {
             index.write(transaction, &reflagged)?;
         }
     }
-    Ok(())
+    Ok(replaced_bytes)
+}
+
+type Open<'a> = redb::Table<'a, &'static [u8], &'static [u8]>;
+/// Takes the place of a row among those of its table, and the old row.
+type Note<'a> = &'a mut dyn FnMut(usize, Option<&[u8]>) -> Result<(), EngineError>;
+
+/// Writes the rows of one table. Gives the number of those that it has looked up one by one.
+fn write_table(open: &mut Open, rows: &[Row], note: Note) -> Result<usize, EngineError> {
+    let neighbours_min = NEIGHBOURS_MIN.get();
+    let mut next = 0;
+    let mut next_try = 0;
+    let mut lookups = 0;
+    while let Some((_, key, new)) = rows.get(next) {
+        if next >= next_try && rows.len() - next >= neighbours_min {
+            let first = next;
+            let note: Note = &mut |nth, old| note(first + nth, old);
+            next += match new {
+                Some(_) => insert_into_gap(open, &rows[first..], note)?,
+                None => remove_neighbours(open, &rows[first..], note)?,
+            };
+            // A try costs a lookup, so scattered rows make few of them.
+            next_try = if next - first >= neighbours_min { next } else { next + neighbours_min };
+            if next > first {
+                lookups += 1;
+                continue;
+            }
+        }
+        planted!(FlushNoRemovals if new.is_none(), {
+            next += 1;
+            continue;
+        });
+        let old = match new {
+            Some(new) => open.insert(&key[..], &new[..]),
+            None => open.remove(&key[..]),
+        };
+        let old = old.map_err(EngineError::disk)?;
+        note(next, old.as_ref().map(|old| old.value()))?;
+        next += 1;
+        lookups += 1;
+    }
+    Ok(lookups)
+}
+
+/// Inserts the first rows, if many of them are new and have no row of the tree between them. Gives their number. A
+/// cursor fills its leaves, while `insert` splits each one in the middle.
+fn insert_into_gap(open: &mut Open, rows: &[Row], note: Note) -> Result<usize, EngineError> {
+    let mut gap = open.lower_bound_mut(Bound::Included(&rows[0].1[..])).map_err(EngineError::disk)?;
+    let end = gap.peek_next().map_err(EngineError::disk)?.map(|(key, _)| Key::new(key.value()));
+    let fits = |(_, key, new): &&Row| new.is_some() && end.as_ref().is_none_or(|end| key < end);
+    let count = Some(rows.iter().take_while(fits).count()).filter(|count| *count >= NEIGHBOURS_MIN.get()).unwrap_or(0);
+    probe!(Engine, count > 0, "a flush fills new leaves with neighbouring rows");
+    for (nth, (_, key, new)) in rows[..count].iter().enumerate() {
+        let new = new.as_deref().expect("only such rows were counted");
+        gap.insert_before(&key[..], new).map_err(|error| EngineError::Disk(error.to_string()))?;
+        note(nth, None)?;
+    }
+    gap.close().map_err(EngineError::disk)?;
+    Ok(count)
+}
+
+/// Does the first removals, as far as no other row of the tree lies between them. Gives their number. `retain_in` frees
+/// whole leaves, while `remove` and a cursor change a leaf for each row.
+fn remove_neighbours(open: &mut Open, rows: &[Row], note: Note) -> Result<usize, EngineError> {
+    planted!(FlushNoRemovals, return Ok(0));
+    let first = &rows[0].1[..];
+    let mut tree = open.range(first..).map_err(EngineError::disk)?;
+    let mut next = tree.next().transpose().map_err(EngineError::disk)?;
+    let mut count = 0;
+    for (_, key, _) in rows.iter().take_while(|(_, _, new)| new.is_none()) {
+        match &next {
+            Some((other, _)) if *other.value() < **key => break,
+            Some((own, old)) if *own.value() == **key => {
+                note(count, Some(old.value()))?;
+                next = tree.next().transpose().map_err(EngineError::disk)?;
+            }
+            _ => note(count, None)?,
+        }
+        count += 1;
+    }
+    drop((next, tree));
+    probe!(Engine, count > 1, "a flush removes neighbouring rows together");
+    open.retain_in(first..=&rows[count - 1].1[..], |_, _| false).map_err(EngineError::disk)?;
+    Ok(count)
 }
 
 /// As [`write_rows`], for the file that has the state `before` apart from earlier calls. redb would wait for each cold
-/// leaf in turn, so the leaves of many rows are read side by side first. `extents` count the long values.
+/// leaf in turn, so the leaves of many rows are read side by side first. That is needless for rows that
+/// `are_dense`, whose few leaves their commands have just read. `extents` count the long values.
 pub fn write_rows_prefetched(
     transaction: &WriteTransaction,
-    rows: &[Row],
+    (rows, are_dense): (&[Row], &[bool]),
     before: &Tables,
     extents: &mut Extents,
     health: &Health,
-) -> Result<(), EngineError> {
+) -> Result<usize, EngineError> {
+    let mut replaced_bytes = 0;
+    let mut are_dense = are_dense.iter();
     for rows in rows.chunk_by(|a, b| a.0 == b.0).flat_map(|rows| rows.chunks(PREFETCHED_ROWS.get())) {
+        let scattered = rows.iter().filter(|_| are_dense.next() != Some(&true));
+        let scattered = Vec::from_iter(scattered.map(|(_, key, _)| &key[..]));
         // A prefetch looks each key up once more, which cached data need not pay for.
-        if health.take_has_missed() {
+        if !scattered.is_empty() && health.take_has_missed() {
             probe!(Engine, "a flush reads the leaves of many rows side by side");
-            before.in_tree(rows[0].0).prefetch(rows.iter().map(|(_, key, _)| &key[..]).collect())?;
+            before.in_tree(rows[0].0).prefetch(scattered)?;
         }
-        write_rows(transaction, rows, before.index.as_ref(), |table, key, old, new| {
+        replaced_bytes += write_rows(transaction, rows, before.index.as_ref(), |table, key, old, new| {
             if before.values.is_some() && table.has_long_values() {
                 new.map_or(Ok(()), |row| extents.count(key, row, 1))?;
                 old.map_or(Ok(()), |row| extents.count(key, row, -1))?;
@@ -85,5 +178,5 @@ pub fn write_rows_prefetched(
             Ok(())
         })?;
     }
-    Ok(())
+    Ok(replaced_bytes)
 }

@@ -71,6 +71,7 @@ impl From<Bytes> for Glimpse {
 }
 
 /// The facts about a long value that its pointer has.
+#[derive(Clone, Copy, Debug)]
 pub(crate) struct Outline {
     /// Its first bytes, and zeros behind its end.
     pub start: [u8; START_BYTES],
@@ -212,16 +213,16 @@ impl ValueLog {
         Ok(value.into())
     }
 
-    /// Begins to read the value at `pointer`, without waiting for it.
-    pub fn read_ahead(&self, pointer: &ValuePointer) {
-        self.file.read_ahead(pointer.offset, pointer.bytes.into());
+    /// Begins to read so many bytes, without waiting for them.
+    pub fn read_ahead(&self, offset: u64, bytes: u64) {
+        self.file.read_ahead(offset, bytes);
     }
 
     /// Brings the values at these pointers into the system's cache, side by side. Many threads do this at once, and no
     /// limit counts their memory, so the values pass through a short buffer. Their reader will meet any damage.
     pub fn prefetch(&self, pointers: &[ValuePointer]) -> Result<(), EngineError> {
         if pointers.len() > 1 {
-            pointers.iter().for_each(|pointer| self.read_ahead(pointer));
+            pointers.iter().for_each(|pointer| self.read_ahead(pointer.offset, pointer.bytes.into()));
         }
         let mut piece = Vec::new();
         for pointer in pointers {

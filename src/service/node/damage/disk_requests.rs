@@ -132,13 +132,15 @@ fn find_copy(
     hash: u64,
     start: &[u8],
 ) -> Result<DiskReply, EngineError> {
-    let is_also_damaged = match engine.find_copy(key, hash) {
+    let found = engine.find_copy(key, hash).transpose();
+    let found = found.or_else(|| crate::shard::with_other_head(&engine.view(), key, hash, start).transpose());
+    let is_also_damaged = match found.transpose() {
         Ok(Some(copy)) => return Ok(DiskReply::Copy(copy)),
         Ok(None) => false,
         Err(error @ EngineError::DamagedValue(_)) => {
             // After a mere read error this node may still have the last copy.
-            let is_sought = |value: &DamagedValue| value.key == key && value.hash() == hash;
-            if engine.damaged_values().into_iter().find(is_sought).is_some_and(|value| !engine.is_destroyed(&value)) {
+            let is_sought = |value: &DamagedValue| value.key == key;
+            if engine.damaged_values().into_iter().filter(is_sought).any(|value| !engine.is_destroyed(&value)) {
                 return Err(error);
             }
             true

@@ -225,6 +225,9 @@ impl<E: Env> HeartbeatClient<E> {
         let engine = &self.context.engine;
         type Raise<D> = fn(&Engine, &D, &Path) -> Result<(), EngineError>;
         let (format, raise): (u64, Raise<E::Disk>) = match version {
+            _ if version >= ClusterVersion::LASTING_HEADS && !engine.allows_lasting_heads() => {
+                (15, Engine::allow_lasting_heads)
+            }
             _ if version >= ClusterVersion::INDEX && !engine.allows_index() => (14, Engine::allow_index),
             _ if version >= ClusterVersion::SESSIONS && !engine.allows_heads() => (13, Engine::allow_heads),
             _ if version >= ClusterVersion::DIRECT_READS && !engine.is_format_raised() => (12, Engine::raise_format),
