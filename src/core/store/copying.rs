@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Store, lifecycle::replica::State, readers::job::Slice};
+use super::{Store, lifecycle::replica::State, readers::job::Slice, tokens::Proposer};
 use crate::{
     engine::{Batch, EngineError},
     types::Instant,
@@ -51,12 +51,14 @@ impl Store {
     /// Pauses or resumes the work on incoming snapshots and on garbage. Says whether such work waits.
     pub fn pause_copying(&mut self, is_paused: bool) -> bool {
         self.copying.is_paused = is_paused;
-        is_paused && self.has_rows_to_copy()
+        self.go_on_sweeping();
+        is_paused && (self.has_rows_to_copy() || self.is_sweep_due)
     }
 
     /// Whether the next turn does a slice of that work, and clients use this store.
     pub fn copies_beside_clients(&self) -> bool {
-        !self.copying.is_paused && self.now.since(self.copying.last_used) < IN_USE_FOR && self.has_rows_to_copy()
+        let has_work = || self.has_rows_to_copy() || self.tokens.pending(Proposer::Sweep).next().is_some();
+        !self.copying.is_paused && self.now.since(self.copying.last_used) < IN_USE_FOR && has_work()
     }
 
     /// Runs `work`, unless copying is paused.

@@ -18,8 +18,8 @@ use crate::{
     wire::{Op, RangeAnswer, RangeOp, TxnOp},
 };
 
-/// Shards that sweep at once.
-const SWEEPS_MAX: Threshold<usize> = threshold!("sweeps", 8);
+/// Shards that sweep at once. A turn may apply a slice of each, while other requests wait.
+const SWEEPS_MAX: Threshold<usize> = threshold!("sweeps", 2);
 
 /// The part of a range that one command may delete.
 enum Deletable {
@@ -91,7 +91,7 @@ impl Store {
 
     /// After a turn: the next sweeps follow those that are done.
     pub(in crate::store) fn go_on_sweeping(&mut self) {
-        if std::mem::take(&mut self.is_sweep_due) {
+        if !self.copying.is_paused() && std::mem::take(&mut self.is_sweep_due) {
             self.sweep();
         }
     }
