@@ -188,7 +188,7 @@ configuration! {
         /// ticks without a leader until an election; over twice heartbeat-ticks
         election_timeout_ticks: usize = "raft.election-timeout-ticks", Value("10"), Count(3, 10_000);
         /// ticks without traffic after which a shard sends no heartbeats of its own; 0 is never
-        quiet_after_ticks: u64 = "raft.quiet-after-ticks", Value("30"), Count(0, 1_000_000);
+        quiet_after_ticks: u64 = "raft.quiet-after-ticks", Value("2"), Count(0, 1_000_000);
         /// no proposal is larger; one request over it is refused; fits a frame
         max_entry_bytes: u64 = "raft.max-entry-bytes", Value(r#""10MB""#), Size(KB, GB);
         /// bytes of entries in one append message; one entry always goes, whatever its size

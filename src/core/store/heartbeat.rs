@@ -196,10 +196,12 @@ impl Store {
             let Some(epoch) = group.machine().map(|machine| machine.shard().epoch) else { continue };
             let Status { term, caught_up, .. } = group.status();
             let news = (term, epoch, caught_up);
-            if all || quiet_too || announced.as_ref().is_none_or(|announced| announced.news != news) {
+            let is_due = all || quiet_too || announced.as_ref().is_none_or(|announced| announced.news != news);
+            if is_due {
                 heartbeats.extend(heartbeat(group));
             }
-            *announced = Some(Announced { news, is_quiet });
+            // A shard may be awake only between two regular heartbeats, and Prophet still needs its new size.
+            *announced = Some(Announced { news, is_quiet: is_quiet && is_due });
         }
         // An empty heartbeat fetches Prophet's orders.
         let is_due = now >= self.due.fetch || now < self.due.busy_until;
