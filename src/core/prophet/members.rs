@@ -56,7 +56,7 @@ impl Prophet {
         let members = meta.members();
         if let Some(known) = members.iter().find(|known| known.name == member.name) {
             planted!(ReviveMember, return Some(self.welcome(self.meta()?, known.id)));
-            return Some(self.replace(known));
+            return Some(self.replace(known, &member.peer_address));
         }
         if let Some(known) = members.iter().find(|known| known.peer_address == member.peer_address) {
             return Some(JoinReply::Refused(format!(

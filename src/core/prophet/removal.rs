@@ -13,7 +13,8 @@ use crate::{
     wire::{JoinReply, MemberInfo, ProphetReply},
 };
 
-/// After this many silent election time-outs a new data folder may take the place of a member with its name.
+/// After this many silent election time-outs a new data folder may take the place of a member with its name. One
+/// is enough if it has that member's address too.
 const LOST_AFTER: u32 = 3;
 /// After this many election time-outs a leader has heard from every running member.
 const ACQUAINTED_AFTER: u32 = 2;
@@ -47,11 +48,13 @@ impl Prophet {
         self.propose_removal(Some(ticket), member, reason).err().map(ProphetReply::Later)
     }
 
-    /// A new data folder asks to join under the name of `known`.
-    pub(super) fn replace(&mut self, known: &MemberInfo) -> JoinReply {
+    /// A new data folder asks to join under the name of `known`, from this address.
+    pub(super) fn replace(&mut self, known: &MemberInfo, peer_address: &str) -> JoinReply {
         let silent = self.group.status().silent;
         let silence = silent.iter().find(|(id, _)| *id == known.id).map_or(Duration::ZERO, |(_, silence)| *silence);
-        if silence < self.election_timeout() * LOST_AFTER || !self.group.may_remove(known.id) {
+        // While the new node listens at the old one's address, the old one is not merely slow. It could not be reached.
+        let lost_after = if peer_address == known.peer_address { 1 } else { LOST_AFTER };
+        if silence < self.election_timeout() * lost_after || !self.group.may_remove(known.id) {
             return JoinReply::Later(format!(
                 "the member {} has another data folder and answered lately; names are unique, and a new folder takes \
                  its place only once it is silent",

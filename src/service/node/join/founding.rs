@@ -32,7 +32,7 @@ use crate::{
 /// The time for one member to answer a join request.
 const JOIN_PATIENCE: Duration = Duration::from_secs(2);
 /// The pause between two rounds of join requests.
-const JOIN_PAUSE: Duration = Duration::from_millis(300);
+const JOIN_PAUSE: Duration = Duration::from_millis(100);
 /// The members of a running cluster call within this time after the first contact: twice the longest pause between two
 /// connects.
 const CALL_MARGIN: Duration = Duration::from_secs(2);
