@@ -8,23 +8,37 @@ pub const FIRST_LINE: &str = "# matrixkv rows";
 pub fn escape(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
-        for letter in chunk.valid().chars() {
-            match letter {
-                '\\' => text.push_str("\\\\"),
-                '\t' => text.push_str("\\t"),
-                '\n' => text.push_str("\\n"),
-                '\r' => text.push_str("\\r"),
-                // At the beginning of a line it would be a comment.
-                '#' if text.is_empty() => text.push_str("\\x23"),
-                other => text.push(other),
-            }
+        let mut rest = chunk.valid();
+        // At the beginning of a line it would be a comment.
+        if let Some(after) = rest.strip_prefix('#').filter(|_| text.is_empty()) {
+            text.push_str("\\x23");
+            rest = after;
         }
+        while let Some(at) = first_escape(rest.as_bytes()) {
+            text.push_str(&rest[..at]);
+            text.push_str(match rest.as_bytes()[at] {
+                b'\t' => "\\t",
+                b'\n' => "\\n",
+                b'\r' => "\\r",
+                _ => "\\\\",
+            });
+            rest = &rest[at + 1..];
+        }
+        text.push_str(rest);
         for byte in chunk.invalid() {
             text.push_str("\\x");
             text.extend([byte >> 4, byte & 15].map(|digit| char::from(b"0123456789abcdef"[usize::from(digit)])));
         }
     }
     text
+}
+
+fn first_escape(bytes: &[u8]) -> Option<usize> {
+    let needs_escape = |byte: &u8| (*byte == b'\\') | (*byte == b'\t') | (*byte == b'\n') | (*byte == b'\r');
+    // Without an early exit the compiler tests a whole block at once.
+    let is_plain = |block: &&[u8; 16]| !block.iter().fold(false, |found, byte| found | needs_escape(byte));
+    let plain = 16 * bytes.as_chunks().0.iter().take_while(is_plain).count();
+    Some(plain + bytes[plain..].iter().position(needs_escape)?)
 }
 
 /// The bytes that [`escape`] was given; `None` if `text` has an escape that it never writes.
