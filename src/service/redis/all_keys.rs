@@ -34,13 +34,17 @@ const CENSUS_PAGES: usize = 32;
 /// Keys whose TTLs `INFO` reads at most.
 const SAMPLE_MAX: usize = 32;
 
-/// A page of keys from `start` on, and the start of the next one.
+/// A page of keys from `start` on, and the start of the next one. It reads no keys that lack the prefix of `pattern`.
 pub(super) async fn page<E: Env>(
     front: &Front<E>,
+    pattern: Option<&Pattern>,
     start: Bytes,
     rows_max: usize,
 ) -> Result<(Vec<Bytes>, Option<Bytes>), Error> {
-    let range = KeyRange { start: start.to_vec(), end: Vec::new() };
+    let wanted = pattern.map_or_else(KeyRange::all, |pattern| pattern.range(front.limits.key_bytes_max));
+    let Some(range) = wanted.shared_with(&KeyRange { start: start.to_vec(), end: Vec::new() }) else {
+        return Ok((Vec::new(), None));
+    };
     let page = front.scan(ScanDetail::Keys, range, Order::Ascending, rows_max.clamp(1, ROWS.get()), PAGE_BYTES).await?;
     Ok((page.rows.into_iter().map(|(key, _)| key).collect(), page.next))
 }
@@ -73,7 +77,7 @@ pub(super) async fn census<E: Env>(front: &Front<E>) -> Result<Option<Census>, E
     for _ in 0..CENSUS_PAGES {
         let Some(start) = next else { break };
         let keys;
-        (keys, next) = page(front, start, ROWS.get()).await?;
+        (keys, next) = page(front, None, start, ROWS.get()).await?;
         for key in keys {
             sample.extend(Some(key).filter(|_| count % stride == 0));
             count += 1;
@@ -100,7 +104,7 @@ pub(super) async fn keys<E: Env>(batch: &Batch<E>, pattern: &Pattern) -> Result<
     let (mut found, mut bytes, mut next) = (Vec::new(), 0, Some(Bytes::new()));
     let mut memory = Share::default();
     while let Some(start) = next {
-        let (keys, more) = page(&batch.front, start, ROWS.get()).await?;
+        let (keys, more) = page(&batch.front, Some(pattern), start, ROWS.get()).await?;
         let matching = keys.into_iter().map(empty_key::named).filter(|key| pattern.matches(key));
         found.extend(matching.inspect(|key| bytes += KEY_BYTES + key.len()).map(Reply::Text));
         if bytes > KEYS_BYTES_MAX.min(batch.front.budget.answers.size()) {
@@ -125,7 +129,7 @@ async fn flush_key_by_key<E: Env>(front: &Front<E>) -> Result<Reply, Error> {
     let (mut next, mut is_begun) = (Some(Bytes::new()), false);
     let partly = |failure: Error| failure.after_part("some keys are removed");
     while let Some(start) = next {
-        let found = page(&front, start, ROWS.get()).await;
+        let found = page(&front, None, start, ROWS.get()).await;
         let (keys, more) = if is_begun { found.map_err(partly)? } else { found? };
         is_begun |= !keys.is_empty();
         for some in keys.chunks(KEYS_AT_ONCE.get()) {

@@ -5,7 +5,7 @@
 
 use std::ops::RangeInclusive;
 
-use crate::error::Error;
+use crate::{error::Error, types::KeyRange};
 
 /// Bytes of a pattern.
 const BYTES_MAX: usize = 16 << 10;
@@ -13,6 +13,8 @@ const LETTERS: usize = 256;
 
 /// In state `n` the first `n` elements have matched. An element takes one letter, so a star is none.
 pub(super) struct Pattern {
+    /// The letters with which each matching key begins.
+    prefix: Vec<u8>,
     elements: usize,
     /// For each letter, as many words as `stars` has: the states whose next element takes it.
     takes: Vec<u64>,
@@ -27,11 +29,12 @@ impl Pattern {
         }
         let words = pattern.len() / 64 + 1;
         let (mut elements, mut takes, mut stars) = (0, vec![0; LETTERS * words], vec![0; words]);
+        let prefix = literal_prefix(pattern);
         loop {
             let (word, bit) = (elements / 64, 1 << (elements % 64));
             let mut take = |letter: u8| takes[usize::from(letter) * words + word] |= bit;
             pattern = match pattern {
-                [] => return Ok(Pattern { elements, takes, stars }),
+                [] => return Ok(Pattern { prefix, elements, takes, stars }),
                 [b'*', rest @ ..] => {
                     stars[word] |= bit;
                     pattern = rest;
@@ -55,6 +58,11 @@ impl Pattern {
         }
     }
 
+    /// A range that has all keys which match, if none is longer than `key_bytes_max`.
+    pub fn range(&self, key_bytes_max: usize) -> KeyRange {
+        KeyRange::of_prefix(&self.prefix[..self.prefix.len().min(key_bytes_max)])
+    }
+
     /// Whether all of `text` matches.
     pub fn matches(&self, text: &[u8]) -> bool {
         if text.len() < self.elements {
@@ -76,6 +84,20 @@ impl Pattern {
             }
         }
         (states[self.elements / 64] >> (self.elements % 64)) & 1 == 1
+    }
+}
+
+/// The letters of `pattern` before its first wildcard.
+fn literal_prefix(mut pattern: &[u8]) -> Vec<u8> {
+    let mut prefix = Vec::new();
+    loop {
+        match pattern {
+            [] | [b'*' | b'?' | b'[', ..] => return prefix,
+            [b'\\', letter, rest @ ..] | [letter, rest @ ..] => {
+                prefix.push(*letter);
+                pattern = rest;
+            }
+        }
     }
 }
 
@@ -106,7 +128,9 @@ mod tests {
     use crate::types::Rng;
 
     fn matches(pattern: &[u8], text: &[u8]) -> bool {
-        Pattern::new(pattern).unwrap().matches(text)
+        let pattern = Pattern::new(pattern).unwrap();
+        assert!(!pattern.matches(text) || pattern.range(200).contains(text), "a scan would miss the key");
+        pattern.matches(text)
     }
 
     /// The definition, for patterns without classes.

@@ -516,7 +516,7 @@ impl<E: Env> Session<E> {
             return Err(invalid("syntax error").into());
         }
         let pattern = pattern.map(|pattern| Pattern::new(pattern)).transpose()?;
-        let (keys, next) = all_keys::page(&batch.front, start.key, count).await?;
+        let (keys, next) = all_keys::page(&batch.front, pattern.as_ref(), start.key, count).await?;
         let mut keys: Vec<_> = keys.into_iter().map(empty_key::named).collect();
         keys.retain(|key| is_string && pattern.as_ref().is_none_or(|pattern| pattern.matches(key)));
         let mut memory = Share::default();
