@@ -64,6 +64,7 @@ mod protected;
 mod ranges;
 mod read_errors;
 mod redis;
+mod redis_costs;
 mod redis_failover;
 mod redis_limits;
 mod redis_replies;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{Edit, Found, RangeAnswer, RangeOp, Read, ReadDetail, Refusal, TxnAnswer, TxnOp, Value, Write, Written};
-use crate::types::{Epoch, Incarnation, KeyRange, Order, ShardId, StoreId};
+use crate::types::{ClusterVersion, Epoch, Incarnation, KeyRange, Order, ShardId, StoreId};
 
 /// An operation on the keys of a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -138,7 +138,7 @@ impl Op {
     /// Whether it may be sent again without harm: it changes nothing, or it or its transaction has an id.
     pub fn may_repeat(&self) -> bool {
         match self {
-            Op::Txn(op) => !matches!(**op, TxnOp::Run(_, None) | TxnOp::Commit(..)),
+            Op::Txn(op) => !matches!(**op, TxnOp::Run(_, None) | TxnOp::RunSteps(_) | TxnOp::Commit(..)),
             Op::Range(op) => matches!(**op, RangeOp::List { .. } | RangeOp::Absorb { .. }),
             _ => self.is_read() || matches!(self, Op::Write(Write { id: Some(_), .. })),
         }
@@ -154,9 +154,18 @@ impl Op {
         }
     }
 
-    /// Whether a follower may be asked. Exports, transactions and the lists of watches need the leader's state.
+    /// Whether a follower may be asked. Exports and the lists of watches need the leader's state.
     pub fn may_follower_answer(&self) -> bool {
-        matches!(self, Op::Read(_) | Op::Scan { .. })
+        self.followers_answer_since().is_some()
+    }
+
+    /// The first version of a cluster whose followers answer it.
+    pub fn followers_answer_since(&self) -> Option<ClusterVersion> {
+        match self {
+            Op::Read(_) | Op::Scan { .. } => Some(ClusterVersion::FOLLOWER_READS),
+            Op::Txn(op) if matches!(**op, TxnOp::Look(_)) => Some(ClusterVersion::FOLLOWER_LOOKS),
+            _ => None,
+        }
     }
 
     /// Whether it removes its keys, so that it frees space.

@@ -143,6 +143,9 @@ fn transaction(op: &TxnOp) -> bool {
     let are_keys_sound = || op.keys().is_sorted_by(|a, b| a < b) && (1..=KEYS_MAX + 1).contains(&op.keys().count());
     match op {
         TxnOp::Run(..) => op.keys().next().is_some(),
+        TxnOp::RunSteps(program) => {
+            !program.then.is_empty() && program.conditions.is_empty() && program.otherwise.is_empty()
+        }
         TxnOp::Look(_) | TxnOp::Lock(_) | TxnOp::Settle(..) | TxnOp::Forget(_) => are_keys_sound(),
         TxnOp::SettleMany(keys) => op.keys().is_sorted() && (1..=KEYS_MAX).contains(&keys.len()),
         TxnOp::Decide(owner, _) => are_keys_sound() && op.keys().all(|key| *key != owner.primary),

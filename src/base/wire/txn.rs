@@ -148,6 +148,9 @@ pub enum TxnOp {
     /// As [`TxnOp::Resolve`], and tell whether a [`TxnOp::Decide`] or a [swap](TxnOp::is_swap) has committed, also if
     /// its primary lock is gone. The commit would have left the shard at this revision or a later one.
     Inquire(LockOwner, u64),
+    /// Run the steps of a program without conditions one after the other, each as a write of its own. It ends before a
+    /// step that fails, unless that is the first one. The answer has the results of the steps that are done.
+    RunSteps(Program),
 }
 
 impl TxnOp {
@@ -176,6 +179,7 @@ impl TxnOp {
                 ClusterVersion::SESSIONS
             }
             TxnOp::Inquire(..) => ClusterVersion::SESSIONS,
+            TxnOp::RunSteps(_) => ClusterVersion::STEPS,
             TxnOp::SettleMany(_) => ClusterVersion::SHARED_ENDS,
             TxnOp::Commit(.., locked)
                 if locked.first().is_some_and(|(first, _)| self.keys().any(|key| key > first)) =>
@@ -201,7 +205,10 @@ impl TxnOp {
 
     /// The program that its shard evaluates.
     pub fn program(&self) -> Option<&Program> {
-        if let TxnOp::Run(program, _) | TxnOp::Commit(_, program, _) = self { Some(program) } else { None }
+        match self {
+            TxnOp::Run(program, _) | TxnOp::RunSteps(program) | TxnOp::Commit(_, program, _) => Some(program),
+            _ => None,
+        }
     }
 
     /// The key whose shard gets it.
@@ -210,7 +217,7 @@ impl TxnOp {
             TxnOp::Decide(owner, _) | TxnOp::Resolve(owner) | TxnOp::Inquire(owner, _) | TxnOp::Commit(owner, ..) => {
                 Some(&owner.primary)
             }
-            TxnOp::Run(program, _) => program.named_keys().min(),
+            TxnOp::Run(program, _) | TxnOp::RunSteps(program) => program.named_keys().min(),
             _ => self.listed_key(0),
         };
         first.map_or(&[], |key| key)
@@ -223,7 +230,7 @@ impl TxnOp {
             TxnOp::Decide(_, keys) | TxnOp::Settle(_, keys) => keys.get(place).map(|(key, _)| key),
             TxnOp::SettleMany(keys) => keys.get(place).map(|(key, _)| key),
             TxnOp::Forget(primaries) => primaries.get(place).map(|(key, _)| key),
-            TxnOp::Run(..) | TxnOp::Resolve(_) | TxnOp::Inquire(..) | TxnOp::Commit(..) => None,
+            TxnOp::Run(..) | TxnOp::RunSteps(_) | TxnOp::Resolve(_) | TxnOp::Inquire(..) | TxnOp::Commit(..) => None,
         }
     }
 
@@ -238,7 +245,7 @@ impl TxnOp {
     /// The bytes of its keys and values.
     pub fn bytes(&self) -> usize {
         let values = match self {
-            TxnOp::Run(program, _) => return program.bytes(),
+            TxnOp::Run(program, _) | TxnOp::RunSteps(program) => return program.bytes(),
             TxnOp::Commit(_, program, locked) => {
                 return program.bytes() + locked.iter().map(|(key, seen)| key.len() + seen.bytes()).sum::<usize>();
             }
@@ -283,7 +290,7 @@ impl TxnOp {
         match self {
             TxnOp::Run(program, id) => id.is_some_and(WriteId::is_kept_in_row) || !program.only_removes(),
             TxnOp::Lock(take) => take.may_grow,
-            TxnOp::Commit(_, program, _) => !program.only_removes(),
+            TxnOp::RunSteps(program) | TxnOp::Commit(_, program, _) => !program.only_removes(),
             _ => false,
         }
     }

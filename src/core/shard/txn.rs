@@ -24,8 +24,8 @@ use crate::{
     threshold::{Threshold, threshold},
     types::Cause,
     wire::{
-        Change, Effect, Found, Judged, LockOwner, Program, Ran, Remember, Replay, Seen, Settlements, Slot, Take, Ttl,
-        TxnAnswer, TxnId, TxnOp, WriteId, encoded_bytes,
+        Change, Effect, Found, Judged, LockOwner, Program, Ran, Remember, Replay, Seen, Settlements, Slot, Step, Take,
+        Ttl, TxnAnswer, TxnId, TxnOp, WriteId, encoded_bytes,
     },
 };
 
@@ -75,6 +75,7 @@ impl KvMachine {
         let mut applying = Applying { machine: self, batch, bytes: 0, released: Vec::new(), dues: Vec::new() };
         let answer = match op {
             TxnOp::Run(program, id) => applying.run(&program, id, &[], proposal.value_bytes_max)?,
+            TxnOp::RunSteps(program) => applying.run_steps(program.then, proposal.value_bytes_max)?,
             TxnOp::Commit(owner, program, locked) => {
                 applying.commit(owner, &program, &locked, proposal.value_bytes_max)?
             }
@@ -211,6 +212,19 @@ impl Applying<'_> {
         } else {
             TxnAnswer::Concluded(ran, slots.into_iter().map(settlement).collect())
         }))
+    }
+
+    /// Each step has a revision of its own, so a watch hears of them all.
+    fn run_steps(&mut self, steps: Vec<Step>, value_bytes_max: u64) -> Result<Result<TxnAnswer, Reply>, EngineError> {
+        let mut results = Vec::with_capacity(steps.len());
+        for step in steps {
+            match self.run(&Program { then: vec![step], ..Program::default() }, None, &[], value_bytes_max)? {
+                Ok(TxnAnswer::Ran(ran)) => results.extend(ran.results.into_iter().flatten()),
+                refused if results.is_empty() => return Ok(refused),
+                _ => break,
+            }
+        }
+        Ok(Ok(TxnAnswer::Ran(Ran { is_then: true, results: Some(results) })))
     }
 
     /// The effect of [`Self::lock`] for the primary lock and the keys that are not `locked`, and then that of

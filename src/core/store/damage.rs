@@ -98,7 +98,7 @@ impl Damage {
         let needed = match op {
             Op::Write(write) => needs(&write.key, !needs_old_value(write)).then_some(&write.key[..]),
             // The other steps end a transaction, and must not be refused.
-            Op::Txn(txn) if matches!(**txn, TxnOp::Run(..) | TxnOp::Commit(..) | TxnOp::Lock(_)) => {
+            Op::Txn(txn) if txn.program().is_some() || matches!(**txn, TxnOp::Lock(_)) => {
                 txn.keys().map(|key| &key[..]).find(|key| needs(key, false))
             }
             _ => None,

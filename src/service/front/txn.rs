@@ -15,7 +15,7 @@ use crate::{
     txn::Length,
     txn::Locks,
     types::ClusterVersion,
-    wire::{Change, KEYS_MAX, KeyUse, Program, Ran, Seen, Step, Test, When, Write, WriteId, encoded_bytes},
+    wire::{Change, KEYS_MAX, KeyUse, Program, Ran, Seen, Step, StepResult, Test, When, Write, WriteId, encoded_bytes},
 };
 
 /// Bytes of a tool's transaction on the rows of the etcd layer, up to which it may use the reserve of a full disk.
@@ -43,6 +43,18 @@ impl<E: Env> Front<E> {
             return self.guarded(may_write(), send).await;
         }
         send().await
+    }
+
+    /// Runs steps on `key` in one commit, each as a write of its own. Gives the results of the first ones, which are
+    /// done. The others have not happened.
+    pub(crate) async fn write_each(&self, key: &Bytes, steps: Vec<Step>) -> Result<Vec<StepResult>, Error> {
+        if is_reserved_key(key) {
+            return Ok(Vec::new());
+        }
+        let program = Program { then: steps, ..Program::default() };
+        self.check_program(&program, &program.sorted_uses())?;
+        let subject = Subject(key.clone(), program.bytes());
+        self.measured_on("txn", subject, encoded_bytes, self.transactions.run_each(program)).await
     }
 
     /// Runs a tool's program on the rows of the etcd layer.

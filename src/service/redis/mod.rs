@@ -17,6 +17,7 @@
 mod all_keys;
 mod batch;
 mod connection;
+mod counters;
 mod cursors;
 mod database;
 mod decimal;

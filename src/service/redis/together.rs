@@ -15,10 +15,11 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures_util::{FutureExt, StreamExt, stream::FuturesUnordered};
+use futures_util::{StreamExt, stream::FuturesUnordered};
 
 use super::{
     batch::{Batch, Halt, Held, KEYS_AT_ONCE},
+    counters,
     draft::OnKeys,
     name::Name,
     socket::Socket,
@@ -29,6 +30,7 @@ use crate::{
     planted,
     probe::probe,
     threshold::{Threshold, threshold},
+    types::ClusterVersion,
 };
 
 /// Bytes of replies for which commands run at once, if they are as long as those before.
@@ -51,6 +53,8 @@ enum Start {
     Wave(usize),
     /// Never: it gets the reply of the equal command at this place.
     Like(usize),
+    /// In the commit of the command at this place, see [`counters`].
+    With(usize),
 }
 
 impl Together {
@@ -128,7 +132,8 @@ async fn run_in_waves<E: Env>(
     batch: &mut Batch<E>,
     writer: &mut Writer<'_, E>,
 ) -> io::Result<usize> {
-    let starts = starts(commands);
+    let starts = starts(commands, batch.front.knows(ClusterVersion::STEPS));
+    let commits = commits(&starts);
     let (mut lacks_memory, mut written) = (false, 0);
     for wave in (0..).take_while(|wave| starts.contains(&Start::Wave(*wave))) {
         if lacks_memory {
@@ -144,19 +149,22 @@ async fn run_in_waves<E: Env>(
         }
         let batch = &*batch;
         let (mut running, mut writes) = (FuturesUnordered::new(), 0);
-        for place in (0..commands.len()).filter(|place| starts[*place] == Start::Wave(wave)) {
-            writes += usize::from(!is_read(&commands[place].1));
-            running.push(batch.on_keys(&commands[place].1).map(move |result| (place, result)));
+        for (place, places) in commits.iter().filter(|(place, _)| starts[**place] == Start::Wave(wave)) {
+            writes += usize::from(!is_read(&commands[*place].1));
+            let own = Vec::from_iter(places.iter().map(|place| &commands[*place].1));
+            running.push(async move { (places, batch.on_one_key(&own).await) });
         }
         // Reads are given up when the memory is full. Writes are awaited, since they may happen.
         while (writes > 0 || !lacks_memory)
-            && let Some((place, result)) = running.next().await
+            && let Some((places, results)) = running.next().await
         {
-            writes -= usize::from(!is_read(&commands[place].1));
-            match result {
-                Ok(held) => replies[place] = Some(held),
-                Err(Halt::Failed(failure)) => replies[place] = Some(batch.error(&failure).into()),
-                Err(Halt::Lacks(_)) => lacks_memory = true,
+            writes -= usize::from(!is_read(&commands[places[0]].1));
+            for (place, result) in places.iter().zip(results) {
+                match result {
+                    Ok(held) => replies[*place] = Some(held),
+                    Err(Halt::Failed(failure)) => replies[*place] = Some(batch.error(&failure).into()),
+                    Err(Halt::Lacks(_)) => lacks_memory = true,
+                }
             }
         }
     }
@@ -182,7 +190,20 @@ fn share_replies<E: Env>(starts: &[Start], replies: &mut [Option<Held>], batch: 
     }
 }
 
-fn starts(commands: &[(Name, OnKeys)]) -> Vec<Start> {
+/// The places of the commands that run together, by that of the first.
+fn commits(starts: &[Start]) -> BTreeMap<usize, Vec<usize>> {
+    let mut commits = BTreeMap::<usize, Vec<usize>>::new();
+    for (place, start) in starts.iter().enumerate() {
+        match *start {
+            Start::Wave(_) => commits.entry(place).or_default().push(place),
+            Start::With(first) => commits.entry(first).or_default().push(place),
+            Start::Like(_) => {}
+        }
+    }
+    commits
+}
+
+fn starts(commands: &[(Name, OnKeys)], may_share: bool) -> Vec<Start> {
     // For each key the place and the wave of the last command on it.
     let mut last: BTreeMap<&Bytes, (usize, usize)> = BTreeMap::new();
     let mut starts = Vec::with_capacity(commands.len());
@@ -194,6 +215,9 @@ fn starts(commands: &[(Name, OnKeys)]) -> Vec<Start> {
         planted!(OvertakeInPipeline, let latest = latest.filter(|_| !follows_write));
         let start = match latest {
             Some((before, _)) if !follows_write && commands[before].1 == *command => Start::Like(before),
+            Some((before, _)) if may_share && [&commands[before].1, command].into_iter().all(counters::may_share) => {
+                Start::With(before)
+            }
             latest => Start::Wave(latest.map_or(0, |(_, wave)| wave + 1)),
         };
         if let Start::Wave(wave) = start {
@@ -245,7 +269,7 @@ mod tests {
         }
         let mut expected = [0, 1, 0, 1, 1, 0, 2, 3, 4, 2].map(Start::Wave);
         expected[4] = Start::Like(3);
-        assert_eq!(starts(&together.commands), expected);
+        assert_eq!(starts(&together.commands, true), expected);
         assert!(!together.may_take(&command("SET a 1").1) && !together.may_take(&command("DEL e d").1));
     }
 
@@ -254,7 +278,9 @@ mod tests {
         let texts = ["SET a 1", "EXPIRE a 9", "SET b 1", "EXPIRE b 9", "INCR c", "INCR c", "MGET a c", "MGET a c"];
         let mut expected = [0, 1, 0, 1, 0, 1, 2, 2].map(Start::Wave);
         expected[7] = Start::Like(6);
-        assert_eq!(starts(&texts.map(command)), expected);
+        assert_eq!(starts(&texts.map(command), false), expected);
+        (expected[5], expected[6]) = (Start::With(4), Start::Wave(2));
+        assert_eq!(starts(&texts.map(command), true), expected);
         let pairs = ["SET a 1", "EXPIRE a 9", "SET b 1", "EXPIRE b 9"].map(|text| command(text).1);
         assert_eq!(count_at_once(pairs.iter().cycle(), KEYS_AT_ONCE.get()), 2 * KEYS_AT_ONCE.get());
         assert_eq!(count_at_once(pairs.iter().cycle(), 1), 1);

@@ -611,8 +611,8 @@ impl<E: Env> Router<E> {
     fn own_voter(&self, state: &State, route: &ShardRoute, op: &Op, now: Instant) -> Option<Peer> {
         let peer = route.shard.peer_on(state.store).filter(|peer| peer.role == PeerRole::Voter).copied();
         let is_behind = || state.followers_behind.get(&route.shard.id).is_some_and(|until| *until > now);
-        let can_answer = || self.knows(ClusterVersion::FOLLOWER_READS) && !is_behind() && !self.is_stalled(now);
-        peer.filter(|_| op.may_follower_answer() && can_answer())
+        let can_answer = |since| self.knows(since) && !is_behind() && !self.is_stalled(now);
+        peer.filter(|_| op.followers_answer_since().is_some_and(can_answer))
     }
 
     /// The route, replica and address to try. That is the replica on this node if it can answer, then the leader if it

@@ -9,8 +9,8 @@ use super::Router;
 use crate::{
     env::Env,
     mutex::lock,
-    types::{ClusterVersion, Instant, ShardId, StoreId},
-    wire::{DataReply, DataRequest, Forwarded, Op, Response, TxnOp},
+    types::{ClusterVersion, Instant, KeyRange, ShardId, StoreId},
+    wire::{DataReply, DataRequest, Forwarded, Op, RangeOp, Response, TxnOp},
 };
 
 /// A request that takes longer begins to look for another leader.
@@ -64,6 +64,14 @@ impl<E: Env> Router<E> {
         }
     }
 
+    /// A read in the shard of `key` that waits for no lock, and that only a leader with a majority answers.
+    pub(crate) fn read_for_leader(&self, key: &[u8]) -> Op {
+        if self.knows(ClusterVersion::RANGES) {
+            return RangeOp::List { range: KeyRange::of_key(key), rows_max: 0, bytes_max: 0 }.into();
+        }
+        Op::Txn(TxnOp::Look(vec![(Bytes::copy_from_slice(key), false)]).into())
+    }
+
     /// Sends a read to another replica, which either leads or names its leader. Prophet would learn of it too late.
     async fn ask_for_leader(&self, key: &[u8], old: StoreId, turn: usize) -> Option<()> {
         let is_possible = self.knows(ClusterVersion::TRANSACTIONS);
@@ -77,7 +85,7 @@ impl<E: Env> Router<E> {
         let others: Vec<_> = route.shard.peers.iter().filter(|peer| peer.store != old).collect();
         let peer = others[turn.checked_rem(others.len())?];
         let address = self.address_book().stores.get(&peer.store)?.client_address.clone();
-        let op = Op::Txn(TxnOp::Look(vec![(Bytes::copy_from_slice(key), false)]).into());
+        let op = self.read_for_leader(key);
         let timeout = self.rpc.patience(TIMEOUT);
         let request = DataRequest::new(route.shard.id, route.shard.epoch, timeout, op);
         let answer = self.detours.call(&address, Forwarded::Data(request), timeout).await.ok()?;

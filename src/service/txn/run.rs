@@ -19,8 +19,8 @@ use crate::{
     probe::probe,
     types::{Attempts, ClusterVersion, Instant},
     wire::{
-        Change, Effect, KeyUse, Program, Ran, Remember, Replay, Seen, Settlements, Slot, TxnAnswer, WriteId,
-        encoded_bytes,
+        Change, Effect, KeyUse, Program, Ran, Remember, Replay, Seen, Settlements, Slot, StepResult, TxnAnswer, TxnOp,
+        WriteId, encoded_bytes,
     },
 };
 
@@ -46,6 +46,15 @@ impl<E: Env> Transactions<E> {
         match self.router.ask_shard(run.op.clone(), deadline).await? {
             (TxnAnswer::Ran(ran), _) => Ok(ran),
             tried => Box::pin(self.run_in_steps(run, Some(tried), deadline)).await,
+        }
+    }
+
+    /// Runs the steps of a program on one key, see [`TxnOp::RunSteps`]. Gives the results of those that are done.
+    pub async fn run_each(&self, program: Program) -> Result<Vec<StepResult>, Error> {
+        match self.router.ask_shard(TxnOp::RunSteps(program), self.deadline()).await? {
+            (TxnAnswer::Ran(ran), _) => ran.results.ok_or_else(unexpected),
+            (TxnAnswer::Conflict | TxnAnswer::Spans, _) => Ok(Vec::new()),
+            _ => Err(unexpected()),
         }
     }
 

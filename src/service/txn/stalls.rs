@@ -11,7 +11,7 @@ use crate::{
     mutex::lock,
     router::Router,
     types::{Instant, ShardId},
-    wire::{Op, Read, ReadDetail, TxnOp},
+    wire::{Op, Read, ReadDetail},
 };
 
 /// A request for locks that takes longer is checked, and again at this interval.
@@ -100,9 +100,8 @@ impl<E: Env> Stalls<E> {
         self.router.send_until(read, deadline).await.map(drop)
     }
 
-    /// A look waits for no lock, and needs a leader with a majority.
     async fn reach_leader(&self, key: &Bytes, deadline: Instant) -> Result<(), Error> {
-        self.router.ask_shard(TxnOp::Look(vec![(key.clone(), false)]), deadline).await?;
+        self.router.send_until(self.router.read_for_leader(key), deadline).await?;
         if let Some(shard) = self.router.shard_of(key) {
             lock(&self.down).remove(&shard);
         }

@@ -90,7 +90,7 @@ pub fn rescue_with(
                         writes_of(keys.into_iter().map(|(key, (_, effect))| (key, effect)).collect())
                             .for_each(&mut take)
                     }
-                    TxnOp::Run(program, _) | TxnOp::Commit(_, program, _) => {
+                    TxnOp::Run(program, _) | TxnOp::RunSteps(program) | TxnOp::Commit(_, program, _) => {
                         program.then.into_iter().filter_map(write_of).for_each(&mut take)
                     }
                     _ => {}

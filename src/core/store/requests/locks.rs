@@ -183,7 +183,9 @@ impl LockTable {
         let closed = match &mut request.op {
             Op::Write(write) => Some(&write.key).filter(|key| is_closed(key, None)).cloned(),
             Op::Txn(op) => match &**op {
-                op @ (TxnOp::Run(..) | TxnOp::Commit(..)) => op.keys().find(|key| is_closed(key, None)).cloned(),
+                op @ (TxnOp::Run(..) | TxnOp::RunSteps(_) | TxnOp::Commit(..)) => {
+                    op.keys().find(|key| is_closed(key, None)).cloned()
+                }
                 TxnOp::Lock(take) => match take.keys.iter().position(|(key, _)| is_closed(key, Some(take.owner.id))) {
                     Some(place) if take.waits && place > 0 => {
                         *op = Arc::new(TxnOp::Lock(Take { keys: take.keys[..place].to_vec(), ..take.clone() }));

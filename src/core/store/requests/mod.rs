@@ -233,7 +233,7 @@ impl Store {
     fn begin_read(&mut self, request: Waiting) -> Result<(), Refused> {
         let (shard, op) = (request.shard, &request.op);
         let token = self.tokens.issue();
-        let may_ask_leader = op.may_follower_answer() && self.cluster_version >= ClusterVersion::FOLLOWER_READS;
+        let may_ask_leader = op.followers_answer_since().is_some_and(|since| self.cluster_version >= since);
         // The read would wait until the installation ends.
         let is_active = self.replicas.active(shard).is_some();
         let may_ask_leader = may_ask_leader && is_active;

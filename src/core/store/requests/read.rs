@@ -11,8 +11,8 @@ use crate::{
     threshold::{Threshold, threshold},
     types::ShardId,
     wire::{
-        Answer, DataReply, Exported, Found, HeldView, Op, RangeAnswer, RangeOp, Read, ReadDetail, TxnAnswer, TxnId,
-        TxnOp,
+        Answer, DataReply, Exported, Found, HeldView, Op, RangeAnswer, RangeOp, Read, ReadDetail, Seen, TxnAnswer,
+        TxnId, TxnOp,
     },
 };
 
@@ -66,7 +66,11 @@ pub fn read(shard: &ShardView, op: &Op, reader: &Reader) -> Result<Result<DataRe
                 return Ok(Err(Unread::NotOwned));
             };
             let time = times.now.unwrap_or(0).max(shard.time()?);
-            shard::look(shard, keys, newest, (time, times.overdue))?.map(|seen| TxnAnswer::Seen(seen).into())
+            let has_ttl = |seen: &Seen| seen.found.as_ref().is_some_and(|found| found.millis_left.is_some());
+            match shard::look(shard, keys, newest, (time, times.overdue))? {
+                Ok(seen) if times.now.is_none() && seen.iter().any(has_ttl) => Err(Unread::NoTime),
+                seen => seen.map(|seen| TxnAnswer::Seen(seen).into()),
+            }
         }
         Op::Range(op) => {
             let RangeOp::List { range, rows_max, bytes_max } = &**op else { unreachable!("only a list is a read") };

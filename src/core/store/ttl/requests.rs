@@ -46,7 +46,9 @@ impl Ttls {
     /// The time for a command of a transaction, which removes expired keys itself. A lock request always gets a time:
     /// only the leaders of shards with a time walk over their rows, and so find the locks of earlier leaders.
     pub fn transaction_time(&mut self, shard: ShardId, op: &TxnOp, cx: &Context) -> Result<u64, Refused> {
-        if matches!(op, TxnOp::Run(program, None) if !program.needs_time()) && !self.has_clock(shard) {
+        if matches!(op, TxnOp::Run(program, None) | TxnOp::RunSteps(program) if !program.needs_time())
+            && !self.has_clock(shard)
+        {
             return Ok(0);
         }
         if cx.replicas.group(shard).is_some_and(|group| group.leads() && !group.has_applied_own_term()) {
