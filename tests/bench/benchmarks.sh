@@ -9,10 +9,10 @@
 #                                         failover has ten kills, ten freezes and ten hung disks for each
 #   LASTS=N                               seconds of each measurement, instead of 2 to 8
 # KEYS of bulk.sh and etcd-distance.sh, NODES of scale.sh, WATCHERS and IDLE of watches.sh, and the options of etcd-list.sh pass through.
-# The part "beyond-memory" needs no etcd, and has its own options only if beyond_memory.py is run directly.
+# The parts "beyond-memory" and "large-data" need no etcd, and have their own options only if their scripts are run directly.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-PARTS=(figures failover throughput etcd-api etcd-distance txn watches bulk scale etcd-list beyond-memory)
+PARTS=(figures failover throughput etcd-api etcd-distance txn watches bulk scale etcd-list beyond-memory large-data)
 for part in "$@"; do
     [[ " ${PARTS[*]} " == *" $part "* ]] || { echo "there is no part \"$part\", only: ${PARTS[*]}" >&2 && exit 2; }
 done
@@ -22,7 +22,7 @@ work=$(mktemp -d)
 trap 'rm -r "$work"' EXIT
 trap 'exit 1' INT TERM
 if [ -z "${MATRIXKV:-}" ]; then cargo build --release -p matrixkv --bin matrixkv --bench rust-client; fi
-[ "${parts[*]}" = beyond-memory ] || ETCD=${ETCD:-$(bash tests/bench/newest-etcd.sh trixie)}
+[[ "${parts[*]}" =~ ^(beyond-memory ?|large-data ?)+$ ]] || ETCD=${ETCD:-$(bash tests/bench/newest-etcd.sh trixie)}
 command="just benchmarks"
 for option in ROUNDS LASTS KEYS RATE OLD NODES WATCHERS IDLE MEGABYTES VALUE_BYTES MEMORY_MB; do
     [ -z "${!option:-}" ] || command="$option=$(printf %q "${!option}") $command"
@@ -76,6 +76,7 @@ measure() {
         figures) measure_figures ;;
         failover) measure_failover ;;
         beyond-memory) measure_beyond_memory ;;
+        large-data) python3 -B tests/bench/large_data.py | tee "$work/table" && publish large-data 1 ;;
         throughput)
             LASTS=${LASTS:-4} CASES="small shards" TESTS="set scan set-1 get-1" STORES="matrixkv matrixkv-rust etcd-shared" from_bench bench
             ;;

@@ -111,7 +111,7 @@ class Node:
             file.truncate(mmap.PAGESIZE)
             self.panel = mmap.mmap(file.fileno(), 0)
 
-    def start(self, peers: list[str], config: str) -> None:
+    def start(self, peers: list[str], config: str, has_model: bool = True) -> None:
         own = f'[redis]\naddr = "{self.host}:{REDIS_PORT}"\n[prophet]\nname = "{self.folder.name}"\n'
         (self.folder / "node.toml").write_text(own + config)
         model = {
@@ -122,7 +122,8 @@ class Node:
         command = [str(self.binary), "--host", self.host, "--peers", ",".join(peers), "--addr", f"{self.host}:{HTTP_PORT}"]
         command += ["--data", str(self.folder / "data"), "--cfg", str(self.folder / "node.toml")]
         with (self.folder / "log").open("ab") as log:
-            self.process = subprocess.Popen(command, env=os.environ | model, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+            env = os.environ | (model if has_model else {})
+            self.process = subprocess.Popen(command, env=env, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 
     def kill(self) -> None:
         if self.process:

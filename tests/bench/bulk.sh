@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Whole data sets, beside etcd. It times the restore of a backup into a new cluster, and the refill of a node
+# Whole data sets, beside etcd. It times the start of an empty cluster, the restore of a backup, and the refill of a node
 # that has lost its disk, without clients and beside them. Needs what bench.sh needs.
 #   KEYS=N      keys with values of 1,000 bytes (default 300000)
 #   RATE=N      requests a second of the clients during the second refill (default 2000)
@@ -29,10 +29,8 @@ wipe() {
 }
 
 back_up_matrixkv() { first_ctl backup "$backup"; }
-restore_matrixkv() {
-    start_all
-    ctl "$(each http | paste -sd ,)" restore "$backup"
-}
+begin_matrixkv() { start_all; }
+restore_matrixkv() { ctl "$(each http | paste -sd ,)" restore "$backup"; }
 # Whether the new store of the last node votes in each shard. A replica gets its vote when it has caught up.
 has_all_shards() {
     curl -sf "http://$(http "$last")/shards" | awk -F '[:,]' '{
@@ -50,6 +48,10 @@ etcd_ctl() { etcdctl --endpoints "$(http "${nodes[0]}")" "$@"; }
 back_up_etcd() { etcd_ctl snapshot save "$backup"; }
 # A linearizable read is answered when the member has applied all that is committed.
 serves_last_key() { etcdctl --endpoints "$(http "$1")" --command-timeout 1s get "$(printf 'bench-%09d' $((keys - 1)))" | grep -q bench; }
+begin_etcd() {
+    each start_etcd_member
+    quickly "the start" curl -sf "http://$(http "$last")/health"
+}
 restore_etcd() {
     local n restoring=()
     for n in "${nodes[@]}"; do
@@ -96,6 +98,11 @@ measure() {
 
     new_cluster "$column"
     last=${nodes[2]} began=$EPOCHREALTIME
+    "begin_$kind" >"$work/restore.log" || fail "the start"
+    figure[$column start]=$(seconds_since "$began")
+    # etcd restores only into folders from which no member runs.
+    [ "$kind" != etcd ] || each wipe
+    began=$EPOCHREALTIME
     "restore_$kind" >"$work/restore.log" || fail "the restore"
     figure[$column restore]=$(seconds_since "$began")
     cp "$work/$column.source.floors" "$work/$cluster.floors"
@@ -139,7 +146,8 @@ row() {
 }
 echo "| $keys keys$(printf ' | %s' "${columns[@]}") |"
 echo "|---$(printf '|---:%.0s' "${columns[@]}")|"
-row restore "restore into a new cluster, s"
+row start "start of an empty cluster, s"
+row restore "restore, s"
 row refill "refill of a wiped node, s"
 row busy "refill beside $rate requests a second, s"
 row p50 "p50 of these requests, ms"
