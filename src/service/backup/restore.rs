@@ -157,16 +157,26 @@ async fn write_keys<E: Env>(
     let firsts: Vec<_> = starts.chunks(starts.len().div_ceil(READERS)).map(|files| &files[0][..]).collect();
     let ends = firsts.iter().skip(1).copied().chain([end]);
     let mut readers: Vec<_> = firsts.iter().map(|first| Rows::new(backup, first)).zip(ends).collect();
-    let mut sums = Sums::default();
-    while !sums.has_given_up {
+    let mut read_batch = || {
         let mut pairs = Pairs::new();
         for (rows, end) in &mut readers {
             pairs.append(&mut rows.share_of_batch(end, firsts.len())?);
         }
-        if pairs.is_empty() {
-            break;
-        }
-        sums = write_pairs(tool, pairs, Present::Replace, layout.as_mut(), in_flight, sums, on_key.clone()).await;
+        Ok::<_, String>(pairs)
+    };
+    let mut sums = Sums::default();
+    let mut pairs = read_batch()?;
+    while !sums.has_given_up && !pairs.is_empty() {
+        // The nodes work on one batch while this task reads the next one.
+        let (done, written) = tokio::sync::oneshot::channel();
+        let (own_tool, on_key) = (tool.clone(), on_key.clone());
+        tool.env().spawn("load", async move {
+            let sums = write_pairs(&own_tool, pairs, Present::Replace, layout.as_mut(), in_flight, sums, on_key).await;
+            let _ = done.send((sums, layout));
+        });
+        let next = read_batch();
+        (sums, layout) = written.await.map_err(|_| "the restore is interrupted")?;
+        pairs = next?;
     }
     Ok(sums)
 }
