@@ -57,6 +57,10 @@ impl Gaps {
         self.reports.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    pub fn has_reports(&self) -> bool {
+        !self.reports().is_empty()
+    }
+
     /// The places of the gaps that overlap `start..end`.
     fn places(&self, start: &[u8], end: &[u8]) -> std::ops::Range<usize> {
         let first = self.known.partition_point(|gap| *gap.range.end <= *start);

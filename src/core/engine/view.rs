@@ -62,6 +62,11 @@ impl View {
         self.0.tables.allows_lasting_heads
     }
 
+    /// Whether a new view would let scans seek past more rows, even without a commit.
+    pub fn lacks_gaps(&self) -> bool {
+        self.0.gaps.has_reports()
+    }
+
     /// For a scan of `range` in `order`.
     pub(crate) fn gap_finder(&self, order: Order, range: [&[u8]; 2]) -> GapFinder<'_> {
         GapFinder::new(&self.0.gaps, &self.0.tables, order, range)

@@ -299,7 +299,7 @@ impl<E: Env, M: Driven, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
         let (mut staged, mut space) = (None, None);
         let (bytes, must_sync, durable) = (batch.bytes(), batch.must_sync(), self.engine.last_durable());
         if batch.is_empty() {
-            self.view = Some(batch.into_view());
+            self.view = Some(batch.into_view()).filter(|view| !view.lacks_gaps());
         } else {
             facts.iter().filter_map(Fact::before_commit).for_each(|fact| self.env.observe(&fact));
             match if M::MAY_STAGE && !batch.must_wait() { self.engine.stage(batch) } else { Err(batch) } {
