@@ -210,8 +210,12 @@ fn a_client_dials_with_its_renewed_certificate() {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
         let client = Client::with_env(RealEnv::connected(None, Some(tls)), [node.plan.address()]);
         assert!(client.clone().with_timeout(Duration::from_millis(200)).get("k").await.is_err());
-        fs::copy(own(&dir).0, own(&refused).0).unwrap();
-        fs::copy(own(&dir).1, own(&refused).1).unwrap();
+        for (new, old) in [(own(&dir).0, own(&refused).0), (own(&dir).1, own(&refused).1)] {
+            // The builders of images give all files one time.
+            let modified = fs::metadata(&old).unwrap().modified().unwrap();
+            fs::copy(new, &old).unwrap();
+            fs::File::open(old).unwrap().set_modified(modified).unwrap();
+        }
         assert!(client.get("k").await.unwrap().is_some());
     });
 }

@@ -9,10 +9,12 @@
 pub(super) mod cause;
 mod chain;
 pub(super) mod optional;
+mod self_signed;
 pub(super) mod subject;
 
 use std::{
     fs, io,
+    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     sync::{Arc, RwLock},
     time::{Duration, SystemTime},
@@ -31,7 +33,7 @@ use rustls::{
 use tokio_rustls::{Accept, TlsAcceptor, TlsConnector, TlsStream};
 
 pub use self::chain::{Authorities, names_host};
-use self::optional::AnyCertificate;
+use self::{optional::AnyCertificate, self_signed::SelfSigned};
 use super::stream::Tcp;
 use crate::log;
 
@@ -61,6 +63,8 @@ pub(super) enum Callers {
 pub struct Tls {
     files: Arc<TlsFiles>,
     clients_need_certificate: bool,
+    /// See [`Self::accepting_self_signed`].
+    accepts_self_signed: bool,
     /// On a node: the hosts at which other nodes dial it.
     hosts: Option<Arc<[String]>>,
     present: Arc<RwLock<Present>>,
@@ -69,7 +73,8 @@ pub struct Tls {
 /// As of the last time that the files were read.
 #[derive(Debug)]
 struct Present {
-    changed: Vec<Option<SystemTime>>,
+    changed: Vec<Option<Stamp>>,
+    authorities: Arc<Authorities>,
     dial: Arc<ClientConfig>,
     serve: Option<Serve>,
     /// On a node: the earliest end of a certificate of its chain, as time since 1970.
@@ -83,7 +88,16 @@ struct Serve {
     for_nodes: Arc<ServerConfig>,
     for_clients: Arc<ServerConfig>,
     for_http2_clients: Arc<ServerConfig>,
-    authorities: Arc<Authorities>,
+}
+
+/// The marks by which a change of a file shows. Its time of modification would not do, since `cp -p` and the builders of
+/// images set that time.
+#[derive(Debug, PartialEq, Eq)]
+struct Stamp {
+    inode: u64,
+    bytes: u64,
+    /// The last change of the inode, in seconds and nanoseconds. No program can set it.
+    changed: (i64, i64),
 }
 
 impl Tls {
@@ -110,7 +124,15 @@ impl Tls {
         hosts: Option<Arc<[String]>>,
     ) -> Result<Tls, String> {
         let present = Present::read(&files, clients_need_certificate, hosts.as_deref())?;
-        Ok(Tls { files: Arc::new(files), clients_need_certificate, hosts, present: Arc::new(RwLock::new(present)) })
+        let present = Arc::new(RwLock::new(present));
+        Ok(Tls { files: Arc::new(files), clients_need_certificate, accepts_self_signed: false, hosts, present })
+    }
+
+    /// Also accepts a server that shows one of the authorities' own certificates, as clients of S3 do.
+    #[doc(hidden)]
+    pub fn accepting_self_signed(self) -> Tls {
+        self.present.write().expect("no holder panics").accept_self_signed();
+        Tls { accepts_self_signed: true, ..self }
     }
 
     /// Asks for HTTP/2 in each handshake, as servers of gRPC demand.
@@ -152,7 +174,10 @@ impl Tls {
     }
 
     fn read_again(&self) -> Result<Present, String> {
-        let new = Present::read(&self.files, self.clients_need_certificate, self.hosts.as_deref())?;
+        let mut new = Present::read(&self.files, self.clients_need_certificate, self.hosts.as_deref())?;
+        if self.accepts_self_signed {
+            new.accept_self_signed();
+        }
         let lost = new.unnamed.iter().find(|host| !self.present().unnamed.contains(host));
         lost.map(|host| self.lacks(host)).map_or(Ok(new), Err)
     }
@@ -198,8 +223,8 @@ impl Tls {
             return (TlsAcceptor::from(config.clone()).accept(tcp), None);
         }
         // rustls tells a verifier nothing about the connection, so each connection needs its own.
-        let verifier = AnyCertificate::new(serve.authorities.clone());
-        let mut optional = server_config(&serve.authorities, verifier.clone(), config.cert_resolver.clone());
+        let verifier = AnyCertificate::new(present.authorities.clone());
+        let mut optional = server_config(&present.authorities, verifier.clone(), config.cert_resolver.clone());
         optional.alpn_protocols.clone_from(&config.alpn_protocols);
         (TlsAcceptor::from(Arc::new(optional)).accept(tcp), Some(verifier))
     }
@@ -209,9 +234,11 @@ impl Tls {
     }
 }
 
-fn changed(files: &TlsFiles) -> Vec<Option<SystemTime>> {
+fn changed(files: &TlsFiles) -> Vec<Option<Stamp>> {
+    let stamp =
+        |data: fs::Metadata| Stamp { inode: data.ino(), bytes: data.len(), changed: (data.ctime(), data.ctime_nsec()) };
     let own = files.own.iter().flat_map(|(cert, key)| [cert, key]);
-    own.chain([&files.ca]).map(|path| fs::metadata(path).and_then(|data| data.modified()).ok()).collect()
+    own.chain([&files.ca]).map(|path| fs::metadata(path).ok().map(stamp)).collect()
 }
 
 fn host_of(address: &str) -> &str {
@@ -229,7 +256,7 @@ impl Present {
             .with_root_certificates(authorities.roots.clone());
         let Some((cert, key_path)) = &files.own else {
             let dial = without_resumption(dial.with_no_client_auth());
-            return Ok(Present { changed, dial, serve: None, end: None, unnamed: Vec::new() });
+            return Ok(Present { changed, authorities, dial, serve: None, end: None, unnamed: Vec::new() });
         };
         let (chain, key) = (certificates(cert)?, private_key(key_path)?);
         let end = hosts.map(|_| authorities.check_node(&chain)).transpose().map_err(|why| named(cert, why))?;
@@ -250,13 +277,14 @@ impl Present {
         let for_clients = serve(clients);
         let mut with_http2 = ServerConfig::clone(&for_clients);
         with_http2.alpn_protocols = vec![b"h2".into(), b"http/1.1".into()];
-        let serve = Some(Serve {
-            for_nodes: serve(authorities.clone()),
-            for_clients,
-            for_http2_clients: with_http2.into(),
-            authorities,
-        });
-        Ok(Present { changed, dial, serve, end, unnamed })
+        let serve =
+            Some(Serve { for_nodes: serve(authorities.clone()), for_clients, for_http2_clients: with_http2.into() });
+        Ok(Present { changed, authorities, dial, serve, end, unnamed })
+    }
+
+    fn accept_self_signed(&mut self) {
+        let verifier = Arc::new(SelfSigned::new(self.authorities.clone()));
+        Arc::make_mut(&mut self.dial).dangerous().set_certificate_verifier(verifier);
     }
 }
 
