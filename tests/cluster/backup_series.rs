@@ -14,28 +14,29 @@ use crate::{
     support::{Folder, Node, done, signal, single, within},
 };
 
-const IN_S3: &str = "s3://bucket/nightly";
+pub const IN_S3: &str = "s3://bucket/nightly";
 
 /// The backups under `root`.
-struct Series<'a> {
-    s3: &'a Server,
-    node: &'a Node,
-    root: &'a str,
+pub struct Series<'a> {
+    pub s3: &'a Server,
+    pub node: &'a Node,
+    pub root: &'a str,
 }
 
 impl Series<'_> {
-    fn add(&self, options: &[&str]) -> String {
+    pub fn add(&self, options: &[&str]) -> String {
         self.s3.ctl(self.node, &[&["backup", self.root], options].concat(), 0)
     }
 
     fn listed(&self) -> Vec<Value> {
-        let listed: Value =
-            serde_json::from_str(&self.s3.ctl(self.node, &["-o", "json", "backups", self.root], 0)).unwrap();
+        // Warnings follow the first line.
+        let output = self.s3.ctl(self.node, &["-o", "json", "backups", self.root], 0);
+        let listed: Value = serde_json::from_str(output.lines().next().unwrap()).unwrap();
         listed["backups"].as_array().unwrap().clone()
     }
 
     /// The sequence number or the name of each backup, with its state unless that is `verified`.
-    fn summary(&self) -> String {
+    pub fn summary(&self) -> String {
         let describe = |backup: &Value| {
             let name = backup["name"].as_str().unwrap().split('-').next().unwrap().trim_start_matches('0');
             format!("{name}:{}", backup["state"].as_str().unwrap()).replace(":verified", "")
@@ -43,7 +44,7 @@ impl Series<'_> {
         Vec::from_iter(self.listed().iter().map(describe)).join(" ")
     }
 
-    fn path(&self, place: usize) -> String {
+    pub fn path(&self, place: usize) -> String {
         self.listed()[place]["path"].as_str().unwrap().into()
     }
 
@@ -143,7 +144,7 @@ fn a_run_without_a_verified_and_consistent_backup_prunes_nothing() {
     s3.bucket().objects.retain(|key, _| !(key.contains("/000002-") && key.ends_with(".rows")));
     assert_eq!(series.summary(), "1 2:damaged 3:per-shard 4:incomplete");
     series.add(&["--keep", "2"]);
-    assert_eq!(series.summary(), "1 2:damaged 3:per-shard 4:incomplete 5");
+    assert_eq!(series.summary(), "4 5", "the complete backup 4 is verified now");
     series.add(&["--keep", "2"]);
     assert_eq!(series.summary(), "5 6");
 

@@ -108,3 +108,33 @@ fn a_backup_gives_up_at_once_on_a_refused_token() {
         assert!(began.elapsed() < PATIENCE / 2, "it was tried for {:?}", began.elapsed());
     }
 }
+
+#[test]
+fn a_restore_warns_of_a_token_that_will_stop_working_and_of_old_values() {
+    let folder = Folder::new();
+    let backup = folder.0.join("backup").display().to_string();
+    let [old, new] = [(); 2].map(|()| single(&folder, ""));
+    put(&old, "/kv/k", b"v");
+    let root = add_admin(&old, "root", &[]);
+    done(&old, &["--token", &root, "backup", &backup]);
+    let warnings = |node: &Node, token: &str, options: &[&str]| {
+        let (code, _, warnings) = ctl(node, &[&["--token", token, "restore", &backup], options].concat());
+        assert_eq!(code, 0, "{warnings}");
+        warnings
+    };
+    assert!(
+        warnings(&old, &root, &["--prefix", "k"]).contains("less than a minute ago. Its keys come back with their old")
+    );
+    assert!(warnings(&new, "rotated", &["--dry-run"]).contains("this token will stop working"));
+    assert!(!warnings(&new, &root, &["--dry-run"]).contains("this token"));
+    // The way that the warning names.
+    let own = add_admin(&new, "root", &[]);
+    assert!(!warnings(&new, &own, &[]).contains("this token"));
+    done(&new, &["--token", &own, "user", "list"]);
+
+    let empty = folder.0.join("token").display().to_string();
+    fs::write(&empty, "\n").unwrap();
+    assert!(
+        ctl(&new, &["--token", &format!("file:{empty}"), "status"]).2.contains(&format!("the file {empty} is empty"))
+    );
+}

@@ -6,7 +6,9 @@
 mod machine;
 
 mod aside;
+mod backup_formats;
 mod backup_history;
+mod backup_mishaps;
 mod backup_series;
 mod backups;
 mod bad_input;

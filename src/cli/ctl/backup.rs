@@ -1,6 +1,9 @@
 //! `ctl backup`: copies the cluster into a folder or to S3, or checks such a copy.
 
-use std::path::{self, Path, PathBuf};
+use std::{
+    io::ErrorKind,
+    path::{self, Path, PathBuf},
+};
 
 use clap::Args;
 use indicatif::BinaryBytes;
@@ -10,19 +13,23 @@ use super::{
     End, ask, daily,
     dated::refuse_series,
     file, reason,
+    series::{Marking, note_header},
     show::json,
-    storage::{Storages, place},
+    storage::{Formats, MUST_WRITE_AGAIN, Storages, place},
     usage, waiting,
 };
 use crate::{
-    api::export::BackupCommand,
-    backup::{Backup, Copied, Moments, Pace, Place, Progress, Storage, back_up_since},
+    api::export::{BackupCommand, ExportedMetadata},
+    backup::{Backup, Copied, Header, Moments, Pace, Place, Progress, Storage, back_up_since, is_file_of_backup},
     cli::out::{self, print_line},
-    client::http::Answer,
+    client::{http::Answer, tool::parse},
     env::Env,
     http::export::BYTES_MAX,
     text::printable,
 };
+
+/// The number of times that a backup goes on after S3 has dropped an upload.
+const REWRITES_MAX: u32 = 3;
 
 /// The options of `backup`.
 #[derive(Debug, Default, Args)]
@@ -50,13 +57,37 @@ pub struct BackupArgs {
     /// Wait for this time of day in UTC first. In a container that always restarts, this makes a backup every day
     #[arg(long, value_name = "HH:MM", requires = "keep", value_parser = daily::time_of_day)]
     pub(super) at: Option<u64>,
+    /// Compress the files with gzip. Releases before 0.1.7 cannot read such a backup
+    #[arg(long, conflicts_with = "verify")]
+    pub(super) compress: bool,
+    /// Compress the files, and encrypt them for this public key of `age`
+    #[arg(long, value_name = "age1...", conflicts_with = "verify")]
+    pub(super) encrypt_to: Option<String>,
+    /// The file with the private key of `age`. An encrypted backup needs it for --verify, for --since and --increments,
+    /// and to be resumed
+    #[arg(long, value_name = "FILE")]
+    pub(super) identity: Option<PathBuf>,
     /// Only check the files of the backup in DIR and of its chain, without a cluster; exit code 1 if one is damaged
     #[arg(long, conflicts_with_all = ["rate", "per_shard"])]
     pub(super) verify: bool,
 }
 
+impl BackupArgs {
+    /// The storages, with the formats and keys of these options.
+    pub(super) fn storages(&self, env: &impl Env) -> Result<Storages, String> {
+        if self.encrypt_to.is_some() && self.identity.is_none() && self.increments.is_some_and(|most| most > 0) {
+            return Err("--increments reads the last backup, so with --encrypt-to it needs --identity".into());
+        }
+        let formats = Formats::new(self.compress, self.encrypt_to.as_deref(), self.identity.as_deref())?;
+        Ok(Storages::new(env.disk(), formats))
+    }
+}
+
 /// The backup in the last of `folders`, with its chain.
-pub(super) fn open<'a>(storages: &Storages, folders: impl IntoIterator<Item = &'a PathBuf>) -> Result<Backup, String> {
+pub(super) fn open<'a>(
+    storages: &(impl Storage + Clone),
+    folders: impl IntoIterator<Item = &'a PathBuf>,
+) -> Result<Backup, String> {
     // An increment remembers the whole path of its link. The name of the folder must be its last part, also for `.` and
     // for a link such as `latest`.
     let whole = |folder: &PathBuf| match storages.is_remote(folder) {
@@ -80,14 +111,17 @@ pub(super) async fn backup<E: Env>(env: &E, nodes: &[String], mut args: BackupAr
     if let Err(why) = resolve(args.since.iter_mut().chain([&mut args.dir])) {
         return usage(&why);
     }
-    let storages = Storages::new(env.disk());
+    let storages = match args.storages(env) {
+        Ok(storages) => storages,
+        Err(why) => return usage(&why),
+    };
     let done = async {
         if args.verify {
             return verify(&storages, &args);
         }
         refuse_series(&storages, &args.dir)?;
-        let base = (!args.since.is_empty()).then(|| open(&storages, &args.since)).transpose()?;
-        copy(env, nodes, &storages, &args.dir, base.as_ref(), &args).await?;
+        let base = (!args.since.is_empty()).then(|| open(&Marking::new(&storages), &args.since)).transpose()?;
+        copy(env, nodes, &storages, &args.dir, base.as_ref(), &args).await.map_err(|(why, _)| why)?;
         note_completion(env, nodes).await;
         Ok(())
     };
@@ -106,7 +140,7 @@ pub(super) async fn note_completion<E: Env>(env: &E, nodes: &[String]) {
 }
 
 fn verify(storages: &Storages, args: &BackupArgs) -> Result<(), String> {
-    let backup = open(storages, args.since.iter().chain([&args.dir]))?;
+    let backup = open(&Marking::new(storages), args.since.iter().chain([&args.dir]))?;
     backup.verify()?;
     backup.gaps().iter().for_each(|gap| eprintln!("matrixkv: {gap}"));
     let folders: Vec<_> = backup.folders().into_iter().map(shown).collect();
@@ -120,6 +154,41 @@ fn verify(storages: &Storages, args: &BackupArgs) -> Result<(), String> {
     Ok(())
 }
 
+/// `None` if no node tells it. The backup then reports the reason.
+pub(super) async fn cluster_of<E: Env>(env: &E, nodes: &[String]) -> Option<u64> {
+    let answer = ask(env, nodes, "GET", "/export/metadata", &[]).await.ok()?;
+    Some(parse::<ExportedMetadata>(&answer).ok()?.metadata.cluster_id)
+}
+
+/// Refuses to mix encrypted files with plain ones in `folder`, and gives a new encrypted backup its plain header.
+async fn prepare_encryption<E: Env>(
+    env: &E,
+    nodes: &[String],
+    storages: &Storages,
+    folder: &Path,
+    base: Option<&Backup>,
+    encrypts: bool,
+) -> Result<(), String> {
+    let names = match storages.names(folder) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+        names => names.map_err(|error| error.to_string())?,
+    };
+    if let Some(first) = names.iter().find(|name| is_file_of_backup(name)) {
+        if storages.is_encrypted(&folder.join(first)).map_err(|error| error.to_string())? != encrypts {
+            let how = if encrypts { "without" } else { "with" };
+            return Err(format!(
+                "{} has a backup that was begun {how} --encrypt-to; name another folder",
+                shown(folder)
+            ));
+        }
+    } else if encrypts {
+        let header = Header { cluster: cluster_of(env, nodes).await, since: base.map(Backup::link).transpose()? };
+        note_header(storages, folder, &header).map_err(|error| error.to_string())?;
+    }
+    Ok(())
+}
+
+/// An error comes with the [obstacle](Storages::take_obstacle) in the storage, if there was one.
 pub(super) async fn copy<E: Env>(
     env: &E,
     nodes: &[String],
@@ -127,11 +196,17 @@ pub(super) async fn copy<E: Env>(
     folder: &Path,
     base: Option<&Backup>,
     args: &BackupArgs,
-) -> Result<(), String> {
+) -> Result<(), (String, Option<ErrorKind>)> {
+    storages.take_obstacle();
+    // Without any key an encrypted file cannot be read, so no backup continues it.
+    if args.encrypt_to.is_some() || args.identity.is_some() {
+        let prepared = prepare_encryption(env, nodes, storages, folder, base, args.encrypt_to.is_some()).await;
+        prepared.map_err(|why| (why, storages.take_obstacle()))?;
+    }
     let bar = file::spinner("copying");
     let began = env.now();
     let mut lines = waiting::Progress::new(began);
-    let on_progress = |progress: Progress<'_>| match progress {
+    let mut on_progress = |progress: Progress<'_>| match progress {
         Progress::File(backup) => {
             let state = format!("{} keys of {} shards are copied", backup.rows, backup.shards());
             // A log gets lines in place of the spinner.
@@ -145,7 +220,15 @@ pub(super) async fn copy<E: Env>(
     };
     let moments = if args.per_shard { Moments::PerShard } else { Moments::One };
     let pace = Pace { rate: args.rate, page_bytes: BYTES_MAX };
-    let copied = back_up_since(env, nodes, Place::new(storages, folder), base, pace, moments, on_progress).await;
+    let mut rewrites = 0;
+    let copied = loop {
+        let copied =
+            back_up_since(env, nodes, Place::new(storages, folder), base, pace, moments, &mut on_progress).await;
+        match copied.map_err(|why| (why, storages.take_obstacle())) {
+            Err((_, Some(MUST_WRITE_AGAIN))) if rewrites < REWRITES_MAX => rewrites += 1,
+            copied => break copied,
+        }
+    };
     bar.finish_and_clear();
     let Copied { backup, bytes } = copied?;
     backup.gaps().iter().for_each(|gap| eprintln!("matrixkv: {gap}"));

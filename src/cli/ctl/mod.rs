@@ -14,6 +14,7 @@ mod etcd;
 mod file;
 mod goal;
 mod help;
+mod interrupt;
 mod keys;
 mod load;
 mod lock;
@@ -123,18 +124,22 @@ fn connect_and_run(args: CtlArgs) -> Result<End, String> {
     let [ca, cert, key] = [args.ca, args.cert, args.private_key].map(|path| path.as_deref().map(expand_home));
     let tls = tls(ca, cert, key)?;
     // The token is read after the wait, since its file may be replaced meanwhile.
-    if let CtlCommand::BackupWith(BackupArgs { at: Some(time), dir, .. }) = &args.command {
-        let tried = crate::cli::runtime().block_on(async { series::try_place(&RealEnv::connected(None, None), dir) });
+    if let CtlCommand::BackupWith(backup @ BackupArgs { at: Some(time), .. }) = &args.command {
+        let tried =
+            crate::cli::runtime().block_on(async { series::try_place(&RealEnv::connected(None, None), backup) });
         if let Err(why) = tried {
             return Ok(file::failed(&why));
         }
         daily::wait_until(*time);
     }
     let token = args.token.as_deref().map(values::token).transpose()?;
+    // A cluster without users takes an empty token, so the file is named only if the command fails.
+    let empty_file =
+        args.token.as_deref().and_then(|given| given.strip_prefix("file:")).filter(|_| token.as_deref() == Some(""));
     // A comma may end the list. A list of nothing is refused, or an unset variable would name the node on this machine.
     let given = args.node.iter().enumerate().filter(|(place, node)| *place == 0 || !node.trim().is_empty());
     let given = given.map(|(_, node)| values::node(node, tls.is_some())).collect::<Result<Vec<_>, _>>()?;
-    Ok(crate::cli::runtime().block_on(async move {
+    let end = crate::cli::runtime().block_on(async move {
         let env = RealEnv::connected(None, tls);
         let needs_node = !matches!(
             args.command,
@@ -157,7 +162,11 @@ fn connect_and_run(args: CtlArgs) -> Result<End, String> {
         // The runtime polls a future from several places, and each would get its own copy of all commands.
         let command: std::pin::Pin<Box<dyn Future<Output = End>>> = Box::pin(run(&env, &nodes, args.command));
         command.await
-    }))
+    });
+    if let Some(path) = empty_file.filter(|_| end == End::NotDone) {
+        eprintln!("matrixkv: no token was sent, since the file {path} is empty");
+    }
+    Ok(end)
 }
 
 fn tls(ca: Option<PathBuf>, cert: Option<PathBuf>, key: Option<PathBuf>) -> Result<Option<Tls>, String> {
@@ -303,9 +312,9 @@ async fn run<E: Env>(env: &E, nodes: &[String], command: CtlCommand) -> End {
             on_keys(KeyCommand::Load(Bulk { file: RowsFile::at(&file), in_flight, give_up })).await
         }
         CtlCommand::BackupWith(args @ BackupArgs { keep: Some(keep), .. }) => {
-            series::add(env, nodes, &args, keep).await
+            interrupt::until_signal(env, series::add(env, nodes, &args, keep)).await
         }
-        CtlCommand::BackupWith(args) => backup::backup(env, nodes, args).await,
+        CtlCommand::BackupWith(args) => interrupt::until_signal(env, backup::backup(env, nodes, args)).await,
         CtlCommand::Backup { dir, rate } => {
             backup::backup(env, nodes, BackupArgs { dir, rate, ..Default::default() }).await
         }

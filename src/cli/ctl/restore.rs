@@ -1,6 +1,6 @@
 //! `ctl restore`: writes a backup into a cluster, or some of its keys.
 
-use std::path::PathBuf;
+use std::{path::PathBuf, time::Duration};
 
 use clap::{ArgGroup, Args};
 use serde_json::json;
@@ -8,8 +8,10 @@ use serde_json::json;
 use super::{
     End,
     backup::{open, resolve},
+    dated::date,
     file, load,
-    storage::Storages,
+    series::{Marking, time_of},
+    storage::{Formats, Storages},
     tries, usage,
     user::new_token,
 };
@@ -22,6 +24,11 @@ use crate::{
     env::Env,
     types::KeyRange,
 };
+
+const LOCKED_OUT: &str = "the restore brings back the backup's users, and none of them has your token, so this token will \
+    stop working. To keep access, run `ctl user add NAME --role admin` before the restore, and use that user's token. \
+    Afterwards only a token from the time of the backup helps, or \"If all administrator tokens are lost\" in \
+    docs/security.md";
 
 /// The options of `restore`.
 #[derive(Debug, Default, Args)]
@@ -53,6 +60,9 @@ pub struct RestoreArgs {
     /// Count the keys that are missing in the cluster or have another value there, and change nothing
     #[arg(long)]
     pub(super) dry_run: bool,
+    /// The file with the private key of `age`, for an encrypted backup
+    #[arg(long, value_name = "FILE")]
+    pub(super) identity: Option<PathBuf>,
     /// Number of concurrent requests
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u64).range(1..=4096))]
     pub(super) in_flight: u64,
@@ -91,8 +101,12 @@ pub(super) async fn restore<E: Env>(env: &E, nodes: &[String], mut args: Restore
         Ok(selection) => selection,
         Err(why) => return usage(why),
     };
+    let storages = match Formats::new(false, None, args.identity.as_deref()) {
+        Ok(formats) => Storages::new(env.disk(), formats),
+        Err(why) => return usage(&why),
+    };
     let restored = async {
-        let backup = open(&Storages::new(env.disk()), &args.dirs)?;
+        let backup = open(&Marking::new(&storages), &args.dirs)?;
         backup.gaps().iter().for_each(|gap| eprintln!("matrixkv: {gap}"));
         if !args.keyspace.is_empty() {
             let tries = tries(args.in_flight, args.give_up);
@@ -106,6 +120,12 @@ pub(super) async fn restore<E: Env>(env: &E, nodes: &[String], mut args: Restore
                 "matrixkv: the keyspaces of etcd's API are left out; only a whole restore or --keyspace brings them back"
             );
         }
+        if selection.is_some() && keys > 0 {
+            note_age(env, &storages, &backup);
+        }
+        if selection.is_none() && backup::locks_out(env, nodes, &backup, tries(args.in_flight, args.give_up)).await {
+            eprintln!("matrixkv: warning: {LOCKED_OUT}");
+        }
         let restore = Restore { env, nodes, backup, keys, args };
         match selection {
             Some(_) if keys == 0 => {
@@ -118,6 +138,19 @@ pub(super) async fn restore<E: Env>(env: &E, nodes: &[String], mut args: Restore
         }
     };
     restored.await.unwrap_or_else(|why: String| file::failed(&why))
+}
+
+/// Says that a restore of some keys goes back in time, and how far.
+fn note_age(env: &impl Env, storages: &Storages, backup: &Backup) {
+    let Some(time) = backup.folders().pop().and_then(|folder| time_of(storages, folder)) else { return };
+    let minutes = env.unix_time().saturating_sub(time).as_secs() / 60;
+    let age = humantime::format_duration(Duration::from_secs(60 * minutes));
+    let age = if minutes == 0 { "less than a minute".into() } else { age.to_string() };
+    eprintln!(
+        "matrixkv: the backup is of {}, {age} ago. Its keys come back with their old values, also those that were deleted \
+         on purpose or have expired since",
+        date(time)
+    );
 }
 
 struct Restore<'a, E> {

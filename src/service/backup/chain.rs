@@ -47,7 +47,7 @@ impl Backup {
     }
 
     /// The link to this backup, for one more increment.
-    pub(super) fn link(&self) -> Result<Link, String> {
+    pub fn link(&self) -> Result<Link, String> {
         if self.earlier.len() + 1 >= CHAIN_MAX {
             return Err(format!("{} ends a chain of {CHAIN_MAX} backups; make a full one", self.folder.display()));
         }

@@ -2,6 +2,8 @@
 
 use std::{io, path::Path};
 
+use serde::{Deserialize, Serialize};
+
 use super::{
     lines::Lines,
     parts::{CLUSTER, EXTENSION_OF_INCREMENT, INCREMENT, Link, SINCE},
@@ -13,7 +15,7 @@ use crate::http::rows::FIRST_LINE;
 const PIECE_BYTES: usize = 16 << 10;
 
 /// The beginning of a file. No checksum has covered it.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Header {
     /// The number of its cluster, unless an early build has made it.
     pub cluster: Option<u64>,

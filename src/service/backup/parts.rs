@@ -54,7 +54,8 @@ const KEYS: &str = "# keys ";
 
 const EXTENSION: &str = ".rows";
 pub(super) const EXTENSION_OF_INCREMENT: &str = ".changes";
-const LOCK: &str = "lock";
+/// The file that a backup locks in its folder while it is written.
+pub const LOCK: &str = "lock";
 
 /// The name of a file until it is complete. Slot 0 is for the next file, and the others are for copies
 /// [ahead](super::ahead) of it.

@@ -17,13 +17,19 @@ use super::{
     rows::Rows,
 };
 use crate::{
-    api::{cluster::Prophet, export::ETCD_ROWS, keys::Scanned, users::Users},
+    api::{
+        cluster::Prophet,
+        export::ETCD_ROWS,
+        keys::Scanned,
+        users::{User, Users},
+    },
     client::{
         Failure, page,
         tool::{Request, Tool, parse},
     },
     env::Env,
     etcd_layer::rows::{RESERVATION, RESERVED},
+    front::hash_digits,
     http::rows::unescape,
 };
 
@@ -50,6 +56,42 @@ pub struct Restored {
     pub refused: Vec<String>,
 }
 
+/// The cluster into which a backup is restored.
+struct Target {
+    /// Whether the backup is of another cluster.
+    is_new: bool,
+    /// Its users, if the backup has users to add.
+    present: Vec<User>,
+    /// Whether it takes any token, and will not after the restore.
+    must_protect: bool,
+}
+
+impl Target {
+    async fn of<E: Env>(tool: &Tool<E>, backup: &Backup) -> Result<Target, String> {
+        let Prophet { cluster_id, .. } = tool.get("/prophet").await?;
+        let is_new = backup.cluster != Some(cluster_id);
+        let has_users =
+            backup.lacks_users || backup.metadata.as_ref().is_some_and(|metadata| !metadata.users.is_empty());
+        let present = if is_new && has_users { tool.get::<Users>("/users").await?.users } else { Vec::new() };
+        Ok(Target { is_new, must_protect: is_new && has_users && present.is_empty(), present })
+    }
+}
+
+/// Whether the token in the addresses of `nodes` would stop working by a [`restore`] of `backup`.
+pub async fn locks_out<E: Env>(env: &E, nodes: &[String], backup: &Backup, tries: Tries) -> bool {
+    let token = nodes.iter().find_map(|node| node.rsplit_once('@')).map(|(token, _)| token);
+    let Some((token, metadata)) = token.filter(|token| !token.is_empty()).zip(backup.metadata.as_ref()) else {
+        return false;
+    };
+    let hash = hash_digits(token.as_bytes());
+    if metadata.users.iter().any(|user| user.token_hash == hash) {
+        return false;
+    }
+    // The restore itself reports a cluster that does not answer.
+    let tool = Tool::new(env, nodes, tries.give_up);
+    tool.reach().await.is_ok() && Target::of(&tool, backup).await.is_ok_and(|target| target.must_protect)
+}
+
 /// Writes `backup` through all `nodes`. `on_key` is called for each key.
 pub async fn restore<E: Env>(
     env: &E,
@@ -67,12 +109,8 @@ pub async fn restore<E: Env>(
                    replace those of the same keys. --prefix brings back only some keys, and --keyspace one of etcd's API";
         return Err(why.into());
     }
-    let Prophet { cluster_id, .. } = admin.get("/prophet").await?;
-    let is_new = backup.cluster != Some(cluster_id);
+    let Target { is_new, present, must_protect } = Target::of(&admin.tool, backup).await?;
     let metadata = backup.metadata.as_ref().filter(|_| is_new);
-    let has_users = backup.lacks_users || metadata.is_some_and(|metadata| !metadata.users.is_empty());
-    let present = if is_new && has_users { admin.get::<Users>("/users").await?.users } else { Vec::new() };
-    let must_protect = is_new && has_users && present.is_empty();
     if must_protect && backup.lacks_users {
         let why = "the backup is of a cluster with users, which an older build did not export. Its keys would be open \
                    to every client: add an administrator first (`ctl user add NAME --role admin`)";

@@ -1,8 +1,12 @@
 //! Backups in S3, against a stand-in for it.
 
 pub mod server;
+mod tls;
 
 use std::{collections::BTreeSet, fs, net::TcpListener, time::Duration};
+
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use md5::{Digest as _, Md5};
 
 use self::server::{Fault, Request, SETTINGS, Server, output_of};
 use crate::{
@@ -88,6 +92,35 @@ fn each_request_to_s3_may_fail_once_and_lose_its_answer_once() {
     });
     s3.ctl(&node, &["backup", NIGHT], 0);
     assert!(s3.ctl(&node, &["backup", NIGHT, "--verify"], 0).contains("has 13 keys"));
+}
+
+#[test]
+fn a_backup_reaches_a_locked_bucket_and_servers_with_other_habits() {
+    let folder = Folder::new();
+    let s3 = Server::start();
+    let node = two_shards(&folder);
+    for (place, namespace) in [("s3://bucket/google", "xmlns='http://doc.s3.amazonaws.com/2006-03-01'"), (NIGHT, "")] {
+        s3.bucket().namespace = Some(namespace);
+        let mut passing = vec![Fault::Refuse(307, "TemporaryRedirect"), Fault::Refuse(520, "")];
+        let mut ended_upload = None;
+        s3.set_faults(move |request| {
+            let checksum = BASE64_STANDARD.encode(Md5::digest(&request.body));
+            let upload = request.query.get("uploadId");
+            if request.method == "PUT" && request.headers.get("content-md5") != Some(&checksum) {
+                Fault::Refuse(400, "InvalidRequest")
+            } else if is_end_of_upload(request) && Some(&*ended_upload.get_or_insert(upload.unwrap().clone())) == upload
+            {
+                Fault::Refuse(409, "ConditionalRequestConflict")
+            } else if request.headers.contains_key("if-none-match") {
+                Fault::Refuse(400, "NotImplemented")
+            } else {
+                passing.pop().unwrap_or(Fault::None)
+            }
+        });
+        s3.ctl(&node, &["backup", place], 0);
+        assert!(s3.ctl(&node, &["backup", place, "--verify"], 0).contains("has 13 keys"));
+        assert!(s3.bucket().uploads.is_empty());
+    }
 }
 
 #[test]

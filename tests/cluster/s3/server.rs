@@ -4,7 +4,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     io::{self, BufRead, BufReader, Read, Write},
-    net::{TcpListener, TcpStream},
+    net::TcpListener,
     process::Command,
     sync::{Arc, Mutex, MutexGuard},
     thread,
@@ -12,6 +12,7 @@ use std::{
 };
 
 use percent_encoding::percent_decode_str;
+use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
 use crate::support::Node;
 
@@ -30,8 +31,8 @@ pub struct Request {
     pub method: String,
     pub key: String,
     pub query: BTreeMap<String, String>,
-    headers: BTreeMap<String, String>,
-    body: Vec<u8>,
+    pub headers: BTreeMap<String, String>,
+    pub body: Vec<u8>,
 }
 
 /// What a test lets happen to a request.
@@ -57,6 +58,8 @@ pub struct Bucket {
     /// The parts of each upload that is under way.
     pub uploads: BTreeMap<String, BTreeMap<usize, Vec<u8>>>,
     pub requests: usize,
+    /// The attribute of its XML in place of Amazon's namespace.
+    pub namespace: Option<&'static str>,
     faults: Option<Faults>,
 }
 
@@ -81,7 +84,8 @@ impl Bucket {
         let names = BTreeSet::from_iter(inside.filter_map(|rest| rest.split_inclusive('/').next()));
         let after = request.query.get("continuation-token").map_or("", String::as_str);
         let rest = Vec::from_iter(names.into_iter().filter(|name| *name > after));
-        let mut xml = format!("<ListBucketResult {NAMESPACE}><IsTruncated>{}</IsTruncated>", rest.len() > PAGE_NAMES);
+        let namespace = self.namespace.unwrap_or(NAMESPACE);
+        let mut xml = format!("<ListBucketResult {namespace}><IsTruncated>{}</IsTruncated>", rest.len() > PAGE_NAMES);
         if rest.len() > PAGE_NAMES {
             xml += &format!("<NextContinuationToken>{}</NextContinuationToken>", rest[PAGE_NAMES - 1]);
         }
@@ -128,7 +132,8 @@ impl Bucket {
                 let id = self.requests.to_string();
                 self.uploads.insert(id.clone(), BTreeMap::new());
                 let name = "InitiateMultipartUploadResult";
-                return answer(200, format!("<{name} {NAMESPACE}><UploadId>{id}</UploadId></{name}>"));
+                let namespace = self.namespace.unwrap_or(NAMESPACE);
+                return answer(200, format!("<{name} {namespace}><UploadId>{id}</UploadId></{name}>"));
             }
             ("PUT", Some(id)) => {
                 let number = request.query["partNumber"].parse().unwrap();
@@ -149,7 +154,7 @@ impl Bucket {
 }
 
 /// `None` if the connection has ended.
-fn read_request(stream: &mut BufReader<TcpStream>) -> Option<Request> {
+fn read_request(stream: &mut impl BufRead) -> Option<Request> {
     let decode = |text: &str| percent_decode_str(text).decode_utf8().unwrap().into_owned();
     let head = Vec::from_iter(stream.lines().map_while(Result::ok).take_while(|line| !line.is_empty()));
     let [method, target, _] = Vec::from_iter(head.first()?.split(' '))[..] else { return None };
@@ -168,8 +173,7 @@ fn read_request(stream: &mut BufReader<TcpStream>) -> Option<Request> {
     })
 }
 
-fn serve_connection(stream: TcpStream, bucket: &Mutex<Bucket>) -> io::Result<()> {
-    stream.set_nodelay(true)?;
+fn serve_connection(stream: impl Read + Write, bucket: &Mutex<Bucket>) -> io::Result<()> {
     let mut stream = BufReader::new(stream);
     while let Some(request) = read_request(&mut stream) {
         let mut locked = bucket.lock().unwrap();
@@ -203,13 +207,24 @@ pub struct Server {
 
 impl Server {
     pub fn start() -> Server {
+        Server::with_tls(None)
+    }
+
+    pub fn with_tls(tls: Option<Arc<ServerConfig>>) -> Server {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let server = Server { address: listener.local_addr().unwrap().to_string(), bucket: Arc::default() };
         let bucket = server.bucket.clone();
         thread::spawn(move || {
             for stream in listener.incoming().map_while(Result::ok) {
                 let bucket = bucket.clone();
-                thread::spawn(move || serve_connection(stream, &bucket));
+                let tls = tls.clone().map(|config| ServerConnection::new(config).unwrap());
+                thread::spawn(move || {
+                    stream.set_nodelay(true)?;
+                    match tls {
+                        Some(tls) => serve_connection(StreamOwned::new(tls, stream), &bucket),
+                        None => serve_connection(stream, &bucket),
+                    }
+                });
             }
         });
         server

@@ -5,7 +5,10 @@ use std::path::Path;
 use indicatif::BinaryBytes;
 use serde_json::json;
 
-use super::member::{Member, Survey};
+use super::{
+    member::{Member, Survey},
+    run::warn,
+};
 use crate::{
     cli::{
         ctl::{
@@ -13,7 +16,7 @@ use crate::{
             backup::shown,
             dated::date,
             file, show,
-            storage::{Storages, place},
+            storage::{Formats, Storages, place},
             usage,
         },
         out::{self, print_line},
@@ -25,6 +28,7 @@ use crate::{
 
 fn state(member: &Member, members: &[Member]) -> &'static str {
     match &member.verified {
+        _ if member.error.is_some() => "unreadable",
         _ if member.sequence.is_none() => "manual",
         None => "incomplete",
         Some(_) if member.whole_chain(members).is_none() => "damaged",
@@ -38,10 +42,11 @@ pub(in crate::cli::ctl) fn list(disk: &impl Disk, root: &Path) -> End {
         Ok(root) => root,
         Err(why) => return usage(&why),
     };
-    let members = match Survey::of(&Storages::new(disk), &root) {
+    let members = match Survey::of(&Storages::new(disk, Formats::default()), &root) {
         Ok(survey) => survey.members,
         Err(error) => return file::failed(&error.to_string()),
     };
+    members.iter().filter_map(Member::why_unreadable).for_each(|why| warn(&why));
     let mut table = show::table(&["backup", "time", "state", "kind", "keys", "size", "cluster"]);
     let mut objects = Vec::new();
     for member in &members {

@@ -6,6 +6,13 @@
 //! | `running` | first, and removed last | The run has not ended, if it is [held](Storages::is_held). |
 //! | `begun.json` | before the backup | A run has made the folder. It has the folder's name, so a copy is not a run's. |
 //! | `verified.json` | after the verification | The backup was sound, with these files. |
+//!
+//! Other commands may add these:
+//!
+//! | file | meaning |
+//! |---|---|
+//! | `header.json` | The cluster and the base of an encrypted backup, for a run that lacks the key. |
+//! | `reading-*` | A command is reading the backup, if the file is held. |
 
 use std::{
     io::{self, ErrorKind},
@@ -15,17 +22,21 @@ use std::{
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
+use super::origin::Origin;
 use crate::{
-    backup::{Header, Storage, is_file_of_backup},
+    backup::{Header, LOCK, Storage, is_file_of_backup, is_made_by_backup},
     cli::ctl::{
         dated::sequence_in,
-        storage::{Entry, Storages},
+        storage::{Entry, NO_KEY, Storages},
     },
 };
 
 pub(super) const RUNNING: &str = "running";
 pub(super) const BEGUN: &str = "begun.json";
 pub(super) const VERIFIED: &str = "verified.json";
+pub(super) const HEADER: &str = "header.json";
+/// The start of the name of a [mark](super::marks).
+pub(super) const READING: &str = "reading-";
 /// Bytes that are read of these files.
 const NOTE_BYTES_MAX: usize = 4096;
 
@@ -47,9 +58,11 @@ pub(super) struct Verified {
     pub bytes: u64,
     pub keys: usize,
     pub consistent: bool,
-    /// Whether a later run could not read it or its chain.
+    /// Whether a later run has found wrong bytes in it or its chain, or missed a file.
     #[serde(default)]
     pub is_damaged: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin: Option<Origin>,
 }
 
 /// A folder with a backup, or with the beginning of one.
@@ -63,12 +76,21 @@ pub(super) struct Member {
     /// The number and the bytes of the backup's files that are there now.
     pub files: usize,
     pub bytes: u64,
-    /// `None` if it has no file, or the first one is damaged.
+    /// `None` if it has no file, or the first one is damaged or cannot be read.
     pub header: Option<Header>,
+    /// Also true if its folder cannot be listed, and may have an increment.
     pub is_increment: bool,
     pub verified: Option<Verified>,
     /// The last change of its file [`RUNNING`], if it has that.
     pub heartbeat: Option<Duration>,
+    /// The files by which other commands may hold it, each with its last change.
+    pub marks: Vec<(String, Duration)>,
+    /// The first error that its folder or its files have given.
+    pub error: Option<(ErrorKind, String)>,
+    /// Whether one of its marks is held. Only a run finds that out.
+    pub is_in_use: bool,
+    /// Whether a [copy](super::origin) of the run's cluster has made it. Only a run finds that out.
+    pub is_of_copy: bool,
 }
 
 /// Writes one of the small files, which appears whole or not at all.
@@ -78,59 +100,117 @@ pub(super) fn write_note(storages: &Storages, path: &Path, note: &impl Serialize
     file.finish(path)
 }
 
+/// Writes [`HEADER`] into the `folder` of an encrypted backup that has no file yet.
+pub(in crate::cli::ctl) fn note_header(storages: &Storages, folder: &Path, header: &Header) -> io::Result<()> {
+    let _lock = storages.lock_folder(&folder.join(LOCK), &is_made_by_backup)?;
+    let path = folder.join(HEADER);
+    if storages.names(folder)?.iter().any(|name| name == HEADER) {
+        storages.remove_file(&path)?;
+    }
+    write_note(storages, &path, header)
+}
+
 /// The name of a small file until it is complete.
 pub(super) fn unfinished(path: &Path) -> PathBuf {
     path.with_added_extension("new")
 }
 
-/// `None` if `entries` lack the file, or it is damaged.
+/// `None` if `entries` lack the file.
 fn read_note<T: DeserializeOwned>(storages: &Storages, path: &Path, entries: &[Entry]) -> io::Result<Option<T>> {
     if !entries.iter().any(|entry| path.ends_with(&entry.name)) {
         return Ok(None);
     }
-    Ok(serde_json::from_slice(&storages.read_piece(path, 0, NOTE_BYTES_MAX)?).ok())
+    let note = serde_json::from_slice(&storages.read_piece(path, 0, NOTE_BYTES_MAX)?);
+    note.map(Some).map_err(|_| io::Error::new(ErrorKind::InvalidData, format!("{} is damaged", path.display())))
+}
+
+/// The header of the backup whose first file is at `path`; `None` if that is damaged.
+fn read_header(storages: &Storages, path: &Path, entries: &[Entry]) -> io::Result<Option<Header>> {
+    match Header::read(storages, path) {
+        Err(error) if error.kind() == NO_KEY => {
+            read_note(storages, &path.with_file_name(HEADER), entries)?.ok_or(error).map(Some)
+        }
+        Err(error) if error.kind() == ErrorKind::InvalidData => Ok(None),
+        read => read,
+    }
 }
 
 impl Member {
     /// `None` if the folder has nothing of a backup.
-    fn read(storages: &Storages, root: &Path, name: &str) -> io::Result<Option<Member>> {
+    pub fn read(storages: &Storages, root: &Path, name: &str) -> Option<Member> {
         let folder = root.join(name);
-        let entries = storages.entries(&folder)?;
+        let mut member = Member { name: name.into(), ..Member::default() };
+        let Some(entries) = member.or_note(storages.entries(&folder).map(Some)) else {
+            // These errors last, as for the folder of another user, so waiting for their end would stop all pruning.
+            let is_foreign =
+                matches!(member.error, Some((ErrorKind::PermissionDenied | ErrorKind::InvalidFilename, _)))
+                    || storages.is_link(&folder);
+            member.is_increment = !is_foreign || sequence_in(name).is_some();
+            return Some(member);
+        };
         let files = Vec::from_iter(entries.iter().filter(|entry| is_file_of_backup(&entry.name)));
-        let begun = read_note::<Begun>(storages, &folder.join(BEGUN), &entries)?;
+        let begun = member.or_note(read_note::<Begun>(storages, &folder.join(BEGUN), &entries));
         // A link leads to a backup that its owner has moved away to keep it.
         let begun = begun.filter(|begun| begun.name == name && !storages.is_link(&folder));
         let heartbeat = entries.iter().find(|entry| entry.name == RUNNING).map(|entry| entry.modified);
         if files.is_empty() && begun.is_none() && heartbeat.is_none() {
-            return Ok(None);
+            return None;
         }
-        let header = files.first().map(|first| Header::read(storages, &folder.join(&first.name))).transpose()?;
+        let header =
+            files.first().and_then(|first| member.or_note(read_header(storages, &folder.join(&first.name), &entries)));
+        let verified = member.or_note(read_note(storages, &folder.join(VERIFIED), &entries));
+        let marks = entries.iter().filter(|entry| entry.name.starts_with(READING));
+        let marks = marks.map(|entry| (entry.name.clone(), entry.modified)).collect();
         let last_change = files.iter().map(|file| file.modified).chain(heartbeat).max().unwrap_or_default();
-        Ok(Some(Member {
-            name: name.into(),
+        Some(Member {
             sequence: begun.as_ref().and(sequence_in(name)),
             time: begun.map_or(last_change, |begun| Duration::from_secs(begun.time)),
             files: files.len(),
             bytes: files.iter().map(|file| file.bytes).sum(),
-            header: header.flatten(),
+            header,
             is_increment: files.iter().any(|file| Header::is_of_increment(&file.name)),
-            verified: read_note(storages, &folder.join(VERIFIED), &entries)?,
+            verified,
             heartbeat,
-        }))
+            marks,
+            ..member
+        })
+    }
+
+    fn or_note<T>(&mut self, read: io::Result<Option<T>>) -> Option<T> {
+        read.map_err(|error| _ = self.error.get_or_insert((error.kind(), error.to_string()))).ok().flatten()
+    }
+
+    /// A sentence about its [`Self::error`].
+    pub fn why_unreadable(&self) -> Option<String> {
+        self.error.as_ref().map(|(_, why)| format!("{} cannot be read: {why}", self.name))
     }
 
     /// `None` if nothing shows it.
     pub fn cluster(&self) -> Option<u64> {
-        match &self.header {
-            Some(header) => header.cluster,
-            None => self.verified.as_ref().map(|verified| verified.cluster),
-        }
+        let named = self.header.as_ref().and_then(|header| header.cluster);
+        named.or(self.verified.as_ref().map(|verified| verified.cluster))
     }
 
-    /// Whether this backup is an increment on `base`. A run that ended early has noted no digest, so the name counts too.
+    /// Whether a run of this `cluster` has made it, and no command is using it.
+    pub fn may_be_pruned(&self, cluster: u64) -> bool {
+        let is_ours = self.cluster().map_or(self.files == 0, |of| of == cluster) && !self.is_of_copy;
+        is_ours && self.sequence.is_some() && !self.is_in_use
+    }
+
+    /// Whether it is an increment whose base cannot be read now, and `base` is old enough to be that.
+    fn may_need(&self, base: &Member) -> bool {
+        let is_older = match sequence_in(&self.name) {
+            Some(sequence) => base.sequence < Some(sequence),
+            None => self.files == 0 || base.time <= self.time,
+        };
+        self.is_increment && self.header.is_none() && self.error.is_some() && is_older
+    }
+
+    /// Whether this backup may be an increment on `base`. A run that ended early has noted no digest, so the name counts too.
     pub fn needs(&self, base: &Member) -> bool {
         let link = self.header.as_ref().and_then(|header| header.since.as_ref());
         link.is_some_and(|link| self.builds_on(base) || Path::new(&link.folder).ends_with(&base.name))
+            || self.may_need(base)
     }
 
     fn builds_on(&self, base: &Member) -> bool {
@@ -164,7 +244,7 @@ impl Member {
     /// Whether it is one of the N backups that a run of this `cluster` may keep.
     pub fn counts(&self, members: &[Member], cluster: u64) -> bool {
         let is_consistent = self.verified.as_ref().is_some_and(|verified| verified.consistent);
-        is_consistent && self.cluster() == Some(cluster) && self.whole_chain(members).is_some()
+        is_consistent && self.cluster() == Some(cluster) && !self.is_of_copy && self.whole_chain(members).is_some()
     }
 }
 
@@ -182,9 +262,8 @@ impl Survey {
         // Only root may read that folder of a volume.
         for entry in storages.entries(root)?.iter().filter(|entry| entry.is_folder && entry.name != "lost+found") {
             match Member::read(storages, root, &entry.name) {
-                Ok(member) => survey.members.extend(member),
-                Err(error) if error.kind() == ErrorKind::NotFound => survey.has_met_removal = true,
-                Err(error) => return Err(error),
+                Some(Member { error: Some((ErrorKind::NotFound, _)), .. }) => survey.has_met_removal = true,
+                member => survey.members.extend(member),
             }
         }
         survey.members.sort_by_key(|member| member.sequence);

@@ -1,11 +1,11 @@
 //! Chooses the backups that a run removes, and removes them.
 //!
-//! Invariant: a folder is removed only if a run has made it, it has no file of another cluster, N later backups count, and
-//! no backup that stays needs it (test `only_old_backups_of_runs_that_nothing_needs_are_pruned`).
+//! Invariant: a folder is removed only if a run has made it, it has no file of another cluster or of a copy, nobody reads it,
+//! N later backups count, and no backup that stays needs it (test `only_old_backups_of_runs_that_nothing_needs_are_pruned`).
 
 use std::{io, path::Path};
 
-use super::member::{BEGUN, Member, RUNNING, VERIFIED, unfinished};
+use super::member::{BEGUN, HEADER, Member, READING, RUNNING, VERIFIED, unfinished};
 use crate::{
     backup::{Storage, is_made_by_backup},
     cli::ctl::storage::Storages,
@@ -16,15 +16,17 @@ use crate::{
 pub(super) fn surplus(members: &[Member], cluster: u64, keep: usize) -> Result<Vec<&Member>, String> {
     let mut counted = members.iter().rev().filter(|member| member.counts(members, cluster));
     let Some(oldest_kept) = counted.nth(keep - 1) else { return Ok(Vec::new()) };
+    // The backups of a cluster that was emptied by mistake must not displace the last one with keys.
+    let last_with_keys = members.iter().rfind(|member| member.counts(members, cluster) && keys(member) > 0);
     let is_surplus = |member: &&Member| {
-        let is_ours = member.cluster().map_or(member.files == 0, |of| of == cluster);
-        is_ours && member.sequence.is_some() && member.sequence < oldest_kept.sequence
+        let is_last_with_keys = last_with_keys.is_some_and(|last| last.name == member.name);
+        member.may_be_pruned(cluster) && member.sequence < oldest_kept.sequence && !is_last_with_keys
     };
     let (mut surplus, mut unchecked): (Vec<_>, Vec<_>) = members.iter().rev().partition(is_surplus);
     while !surplus.is_empty()
         && let Some(kept) = unchecked.pop()
     {
-        if kept.is_increment && kept.header.is_none() {
+        if kept.is_increment && kept.header.is_none() && kept.error.is_none() {
             return Err(format!("the increment {} is damaged, and may need any backup; move it away", kept.name));
         }
         unchecked.extend(surplus.extract_if(.., |base| kept.needs(base)));
@@ -32,14 +34,47 @@ pub(super) fn surplus(members: &[Member], cluster: u64, keep: usize) -> Result<V
     Ok(surplus)
 }
 
+fn keys(member: &Member) -> usize {
+    member.verified.as_ref().map_or(0, |verified| verified.keys)
+}
+
+/// Sentences about `members` that stay although they may be old, and about a cluster that has lost most of its keys.
+pub(super) fn warnings(members: &[Member], cluster: u64) -> Vec<String> {
+    let mut warnings = Vec::from_iter(members.iter().filter_map(Member::why_unreadable));
+    for member in members.iter().filter(|member| member.is_in_use) {
+        warnings.push(format!("{} is being read, so it is not pruned", member.name));
+    }
+    if let Some(last) = members.iter().rfind(|member| member.is_of_copy) {
+        warnings.push(format!(
+            "{} is of a copy of this cluster, or of its original, and is not pruned; give each of them a place of its own",
+            last.name
+        ));
+    }
+    let counted = members.iter().filter(|member| member.counts(members, cluster));
+    if let Some((last, largest)) = counted.clone().next_back().zip(counted.max_by_key(|member| keys(member)))
+        && 2 * keys(last) < keys(largest)
+    {
+        warnings.push(format!(
+            "the last backup has only {} keys, and {} has {}. If keys were lost, copy that backup before it is pruned",
+            keys(last),
+            largest.name,
+            keys(largest)
+        ));
+    }
+    warnings
+}
+
 /// Removes the files that a run and its backup have made in `folder`, and the folder if it has no others.
 pub(super) fn remove(storages: &Storages, folder: &Path) -> io::Result<()> {
     let names = storages.names(folder)?;
     // The last file goes first, so the rest never looks complete. `BEGUN` goes last, so the next run removes the rest.
-    let of_backup = names.iter().rev().filter(|name| is_made_by_backup(name)).map(|name| folder.join(name));
-    let verified = folder.join(VERIFIED);
-    let notes = [unfinished(&verified), verified, folder.join(RUNNING), folder.join(BEGUN)];
-    let notes = notes.into_iter().filter(|path| names.iter().any(|name| path.ends_with(name)));
+    let of_backup = names.iter().rev().filter(|name| is_made_by_backup(name) || name.starts_with(READING));
+    let of_backup = of_backup.map(|name| folder.join(name));
+    let notes = [VERIFIED, HEADER, RUNNING, BEGUN].map(|name| folder.join(name));
+    let notes = notes
+        .into_iter()
+        .flat_map(|path| [unfinished(&path), path])
+        .filter(|path| names.iter().any(|name| path.ends_with(name)));
     for path in of_backup.chain(notes) {
         storages.remove_file(&path)?;
     }
@@ -49,6 +84,8 @@ pub(super) fn remove(storages: &Storages, folder: &Path) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
     use crate::{
         backup::{Header, Link},
@@ -99,6 +136,35 @@ mod tests {
         let unreadable = Member { header: None, verified: None, ..full(2) };
         let empty = Member { files: 0, header: None, verified: None, ..full(3) };
         assert_eq!(pruned(&[foreign, unreadable, empty, full(4)], 1), "3");
+    }
+
+    #[test]
+    fn a_backup_that_is_read_or_of_a_copy_stays_with_its_bases() {
+        assert_eq!(pruned(&[full(1), full(2), Member { is_in_use: true, ..increment(3, 2) }, full(4)], 1), "1");
+        let of_copy = |sequence| Member { is_of_copy: true, ..full(sequence) };
+        assert_eq!(pruned(&[full(1), of_copy(2), full(3), of_copy(4), full(5)], 2), "1");
+    }
+
+    #[test]
+    fn an_unreadable_increment_keeps_only_the_backups_before_it() {
+        let error = Some((io::ErrorKind::Other, "archived".into()));
+        let at = |member: Member, time| Member { time: Duration::from_secs(time), ..member };
+        let by_hand = Member { name: "mine".into(), sequence: None, header: None, error, ..increment(9, 1) };
+        assert_eq!(pruned(&[at(by_hand.clone(), 15), at(full(1), 10), at(full(2), 20), at(full(3), 30)], 1), "2");
+        let unlisted = Member { name: "000002-20270103T023000Z-3fa9".into(), files: 0, ..by_hand };
+        assert_eq!(pruned(&[unlisted, full(1), full(3), full(4)], 1), "3");
+    }
+
+    #[test]
+    fn empty_backups_do_not_displace_the_last_one_with_keys() {
+        let with_keys = |sequence, keys| Member {
+            verified: full(sequence).verified.map(|verified| Verified { keys, ..verified }),
+            ..full(sequence)
+        };
+        assert_eq!(pruned(&[with_keys(1, 9), with_keys(2, 9), full(3), full(4)], 1), "3 1");
+        assert_eq!(pruned(&[with_keys(2, 9), full(4), with_keys(5, 1)], 1), "4 2");
+        assert!(warnings(&[with_keys(1, 9), with_keys(2, 4)], CLUSTER)[0].contains("only 4 keys, and 1 has 9"));
+        assert!(warnings(&[with_keys(1, 9), with_keys(2, 5)], CLUSTER).is_empty());
     }
 
     #[test]

@@ -50,7 +50,9 @@ impl Account {
         let endpoint = variable(&["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"]);
         let tls = match endpoint.as_deref().map(|url| url.split_once("://").map(|(scheme, _)| scheme)) {
             Some(Some("http")) => None,
-            Some(Some("https")) | None => Some(Tls::read(TlsFiles { ca: authorities()?, own: None }, true)?),
+            Some(Some("https")) | None => {
+                Some(Tls::read(TlsFiles { ca: authorities()?, own: None }, true)?.accepting_self_signed())
+            }
             Some(_) => return Err("AWS_ENDPOINT_URL must begin with https:// or http://".into()),
         };
         Ok(Account { credentials, region, endpoint, tls })

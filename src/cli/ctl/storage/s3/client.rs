@@ -10,12 +10,17 @@ use std::{
     time::{Duration, Instant},
 };
 
+use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use http::Response;
+use md5::{Digest as _, Md5};
 use rusty_s3::{Bucket, Credentials, S3Action};
 use tokio::runtime::{Builder, Runtime};
 
-use super::{account::Account, failure::Failure};
+use super::{
+    account::Account,
+    failure::{CONFLICT, Failure},
+};
 use crate::{
     client::http::{Connection, RequestError},
     env::{Env, real::RealEnv, within},
@@ -107,7 +112,9 @@ impl Client {
             } else {
                 tries >= FIRST_CONTACT_TRIES
             };
-            if is_over || !request.is_repeated || !failure.is_transient() {
+            // A conflict ends a multipart upload for good.
+            let has_ended_upload = A::METHOD.to_str() == "POST" && failure.has_code(CONFLICT);
+            if is_over || has_ended_upload || !request.is_repeated || !failure.is_transient() {
                 return Err(failure);
             }
             thread::sleep(self.env.rng().duration(backoff / 2, backoff));
@@ -123,6 +130,8 @@ impl Client {
         let host_header = if url.port().is_some() { address.clone() } else { host.into() };
         let kept = self.idle.lock().expect("no holder panics").take().filter(|connection| !connection.is_closed());
         let timeout = request.timeout;
+        // A bucket with Object Lock refuses a write without a checksum. Unlike the newer kinds, all servers know this one.
+        let checksum = (method == "PUT").then(|| BASE64_STANDARD.encode(Md5::digest(&request.body)));
         let env = self.env.clone();
         let dialled = address.clone();
         let (sender, receiver) = mpsc::channel();
@@ -137,6 +146,9 @@ impl Client {
                 let mut headers = Vec::from_iter(request.header.as_ref().map(|(name, value)| (*name, value.as_str())));
                 if matches!(method, "PUT" | "POST") {
                     headers.push(("content-length", &length));
+                }
+                if let Some(checksum) = &checksum {
+                    headers.push(("content-md5", checksum));
                 }
                 let answer = connection.exchange(method, &target, &headers, &request.body).await?;
                 Ok::<_, RequestError>((connection, answer))

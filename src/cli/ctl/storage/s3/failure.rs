@@ -6,6 +6,9 @@ use std::fmt;
 /// Letters of a code that are shown.
 const CODE_LETTERS_MAX: usize = 64;
 
+/// The code for a conditional write that has met another request.
+pub(super) const CONFLICT: &str = "ConditionalRequestConflict";
+
 pub(super) enum Failure {
     /// No complete answer came, so the request may have happened.
     Unanswered(String),
@@ -28,14 +31,19 @@ impl Failure {
         matches!(self, Failure::Refused { status, .. } if *status == wanted)
     }
 
+    pub fn has_code(&self, wanted: &str) -> bool {
+        matches!(self, Failure::Refused { code, .. } if code == wanted)
+    }
+
     /// Whether the same request may succeed later.
     pub fn is_transient(&self) -> bool {
         match self {
             Failure::Unanswered(_) => true,
             // The end of an upload sends its status before its work, and so can fail with 200.
-            Failure::Refused { status: 200 | 408 | 429 | 500 | 502..=504, .. } => true,
+            // A redirect is not followed, since it would send the data to another host. Proxies answer with 520 and above.
+            Failure::Refused { status: 200 | 307 | 408 | 429 | 500 | 502..=504 | 520..=524, .. } => true,
             Failure::Refused { code, .. } => {
-                matches!(code.as_str(), "RequestTimeout" | "ConditionalRequestConflict" | "OperationAborted")
+                matches!(code.as_str(), "RequestTimeout" | "SlowDown" | CONFLICT | "OperationAborted")
             }
         }
     }

@@ -35,6 +35,19 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 /// The process of a heartbeat that is so old has ended. This time is longer than the retries of any request.
 pub(super) const STALE_AFTER: Duration = Duration::from_secs(180);
 
+/// The kind of the error for a file that S3 has dropped, and takes if it is written again from its start.
+pub(in crate::cli::ctl) const MUST_WRITE_AGAIN: ErrorKind = ErrorKind::ResourceBusy;
+
+/// The XML of an answer, with Amazon's namespace on its `root` element. `rusty_s3` demands that one, while Google has its own
+/// and other servers have none.
+fn in_amazons_namespace(body: &[u8], root: &str) -> String {
+    let xml = String::from_utf8_lossy(body);
+    let tag = xml.split_once(&format!("<{root}")).and_then(|(before, rest)| Some((before, rest.split_once('>')?)));
+    let Some((before, (attributes, after))) = tag else { return xml.into_owned() };
+    let end = if attributes.ends_with('/') { "/>" } else { ">" };
+    format!(r#"{before}<{root} xmlns="http://s3.amazonaws.com/doc/2006-03-01/"{end}{after}"#)
+}
+
 /// All buckets. The variables are read when the first is used, so a backup in a folder needs none.
 #[derive(Default)]
 pub(super) struct S3 {
@@ -76,7 +89,7 @@ impl Object {
 
 impl S3 {
     fn object(&self, path: &Path) -> io::Result<Object> {
-        let (bucket, key) = bucket_and_key(path).map_err(io::Error::other)?;
+        let (bucket, key) = bucket_and_key(path).map_err(|why| io::Error::new(ErrorKind::InvalidFilename, why))?;
         let mut clients = self.clients.lock().expect("no holder panics");
         if !clients.contains_key(bucket) {
             let client = Account::from_variables().and_then(|account| Client::new(account, bucket));
@@ -100,8 +113,12 @@ impl S3 {
             if let Some(token) = token.clone() {
                 action.with_continuation_token(token);
             }
-            let answer = client.call(&action, &Request::empty()).map_err(|failure| folder.error("list", &failure))?;
-            let page = ListObjectsV2::parse_response(&String::from_utf8_lossy(answer.body()));
+            let answer = client.call(&action, &Request::empty()).map_err(|failure| {
+                let kind =
+                    if failure.has_code("AccessDenied") { ErrorKind::PermissionDenied } else { ErrorKind::Other };
+                io::Error::new(kind, folder.error("list", &failure))
+            })?;
+            let page = ListObjectsV2::parse_response(&in_amazons_namespace(answer.body(), "ListBucketResult"));
             let page = page.map_err(|_| folder.error("list", &"the answer is not a listing of S3"))?;
             for object in page.contents {
                 let seconds = object.last_modified.and_then(|time| u64::try_from(time.as_second()).ok());

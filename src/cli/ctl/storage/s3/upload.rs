@@ -6,9 +6,10 @@ use std::{io, path::Path, sync::Arc, time::Duration};
 use rusty_s3::{S3Action, actions::CreateMultipartUpload};
 
 use super::{
-    Object,
+    MUST_WRITE_AGAIN, Object,
     client::{Client, Request},
-    failure::Failure,
+    failure::{CONFLICT, Failure},
+    in_amazons_namespace,
 };
 use crate::backup::NewFile;
 
@@ -45,7 +46,10 @@ impl Upload {
         if self.id.is_none() {
             let action = client.bucket.create_multipart_upload(client.signer(), key);
             let answer = client.call(&action, &Request::empty()).map_err(|failure| failed(&failure))?;
-            let created = CreateMultipartUpload::parse_response(&String::from_utf8_lossy(answer.body()));
+            let created = CreateMultipartUpload::parse_response(&in_amazons_namespace(
+                answer.body(),
+                "InitiateMultipartUploadResult",
+            ));
             self.id = Some(created.map_err(|_| failed(&"the answer names no upload"))?.upload_id().into());
         }
         let id = self.id.as_deref().expect("set just now");
@@ -95,6 +99,8 @@ impl NewFile for Upload {
             Ok(())
         } else if failure.has_status(412) {
             Err(self.object.error("write", &"another backup into the same place has written it"))
+        } else if failure.has_code(CONFLICT) {
+            Err(io::Error::new(MUST_WRITE_AGAIN, self.object.error("write", &failure)))
         } else {
             Err(self.object.error("write", &failure))
         }
@@ -105,7 +111,9 @@ impl NewFile for Upload {
 fn create<'a>(client: &Client, action: &impl S3Action<'a>, request: Request) -> Result<(), Failure> {
     match client.call(action, &Request { header: Some(("if-none-match", "*".into())), ..request.clone() }) {
         // This server has no conditional writes.
-        Err(failure) if failure.has_status(501) => client.call(action, &request).map(drop),
+        Err(failure) if failure.has_status(501) || failure.has_code("NotImplemented") => {
+            client.call(action, &request).map(drop)
+        }
         outcome => outcome.map(drop),
     }
 }

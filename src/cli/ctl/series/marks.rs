@@ -1,0 +1,93 @@
+//! A command that reads a backup of a series [holds](Storages::is_held) a file in its folder, so that no run prunes it.
+
+use std::{
+    collections::BTreeMap,
+    io,
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex},
+};
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::member::{BEGUN, READING};
+use crate::{
+    backup::{NewFile, Storage},
+    cli::ctl::{backup::shown, dated::sequence_in, storage::Storages, user::new_token},
+    env::Lock,
+    text::printable,
+};
+
+/// A storage that marks each folder of a run when it is first listed, which comes before any read. The marks end with its
+/// last clone.
+#[derive(Clone)]
+pub(in crate::cli::ctl) struct Marking {
+    storages: Storages,
+    /// By their series; `None` where the mark could not be written. A chain is opened from its latest backup on, and
+    /// pruning spares the bases of that one, so one mark in a series is enough.
+    marks: Arc<Mutex<BTreeMap<PathBuf, Option<Mark>>>>,
+}
+
+struct Mark {
+    storages: Storages,
+    path: PathBuf,
+    hold: Option<Box<dyn Send>>,
+}
+
+impl Marking {
+    pub fn new(storages: &Storages) -> Marking {
+        Marking { storages: storages.clone(), marks: Arc::default() }
+    }
+
+    fn mark(&self, folder: &Path) -> Option<Mark> {
+        let path = folder.join(format!("{READING}{:016x}", xxh3_64(new_token().unwrap_or_default().as_bytes())));
+        match self.storages.hold_as_guest(&path) {
+            Ok(hold) => Some(Mark { storages: self.storages.clone(), path, hold: Some(hold) }),
+            Err(error) => {
+                let (folder, why) = (shown(folder), printable(&error.to_string()));
+                eprintln!(
+                    "matrixkv: warning: a run of `backup --keep` may prune {folder} while it is read, since it cannot be marked: {why}"
+                );
+                None
+            }
+        }
+    }
+}
+
+impl Drop for Mark {
+    fn drop(&mut self) {
+        // The hold ends first, or its heartbeat would write the file again. A file that stays soon counts as stale.
+        self.hold = None;
+        let _ = self.storages.remove_file(&self.path);
+    }
+}
+
+impl Storage for Marking {
+    fn is_remote(&self, folder: &Path) -> bool {
+        self.storages.is_remote(folder)
+    }
+
+    fn names(&self, folder: &Path) -> io::Result<Vec<String>> {
+        let names = self.storages.names(folder)?;
+        let is_dated = folder.file_name().is_some_and(|name| sequence_in(&name.to_string_lossy()).is_some());
+        if let Some(series) = folder.parent().filter(|_| is_dated && names.iter().any(|name| name == BEGUN)) {
+            self.marks.lock().expect("no holder panics").entry(series.into()).or_insert_with(|| self.mark(folder));
+        }
+        Ok(names)
+    }
+
+    fn read_piece(&self, path: &Path, offset: u64, bytes: usize) -> io::Result<Vec<u8>> {
+        self.storages.read_piece(path, offset, bytes)
+    }
+
+    fn lock_folder(&self, lock: &Path, is_own: &dyn Fn(&str) -> bool) -> io::Result<Box<dyn Lock>> {
+        self.storages.lock_folder(lock, is_own)
+    }
+
+    fn begin_file(&self, unfinished: &Path, expected: &Path) -> io::Result<Box<dyn NewFile>> {
+        self.storages.begin_file(unfinished, expected)
+    }
+
+    fn remove_file(&self, path: &Path) -> io::Result<()> {
+        self.storages.remove_file(path)
+    }
+}
