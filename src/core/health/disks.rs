@@ -88,7 +88,7 @@ fn file(name: &str, disk: &DiskReport) -> Option<Problem> {
     let under_way = "it reads the file again, and rewrites it if it can. Otherwise it sets its files aside and is \
                      refilled, once the other nodes have verified a majority without it";
     let remedy = "bring all other nodes into service, and overwrite or delete the keys that are reported as lost; \
-                  docs/disasters.md has what to do if several nodes have damaged files";
+                  if several nodes have damaged files, follow \"Take files back\" in docs/disasters.md";
     Some(problem(ProblemCode::FileDamaged, Severity::Risk, what, under_way, remedy.into()))
 }
 

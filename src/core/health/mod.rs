@@ -220,6 +220,16 @@ impl Observed {
         self.usable().find(|new| new.info.seat() == old.info.seat())
     }
 
+    /// The row of the manual's table for a cluster whose silent nodes have lost their disks.
+    fn procedure(&self) -> &'static str {
+        let is_silent = |(_, contact): &(String, Contact)| *contact != Contact::Answers;
+        if matches!(self.leader, Leader::Silent(_)) && !self.members.is_empty() && self.members.iter().all(is_silent) {
+            "\"Most disks are lost\" in docs/disasters.md"
+        } else {
+            "\"Shards have lost their majority\" in docs/disasters.md"
+        }
+    }
+
     fn unavailable(&self, new_folders: &BTreeSet<StoreId>) -> Option<Problem> {
         let Troubled { count, missing, .. } = &self.shards.unavailable;
         let what = format!(
@@ -232,6 +242,7 @@ impl Observed {
         let is_given_up = |store| !matches!(self.leader, Leader::Silent(_)) && !self.stores.contains_key(store);
         // Without Prophet a node with a new folder cannot become a store.
         let has_new_folder = |store: &StoreId| self.successor(*store).is_some() || new_folders.contains(store);
+        let procedure = self.procedure();
         let recover;
         let (under_way, remedy) = if missing.iter().any(is_given_up) {
             (
@@ -256,15 +267,15 @@ impl Observed {
             };
             recover = format!(
                 "{first}start these nodes with their old data folders; if those are lost, or were set aside as damaged, \
-                 `matrixkv ctl recover {numbers}`, as in docs/disasters.md{take_back}"
+                 `matrixkv ctl recover {numbers}`, as in {procedure}{take_back}"
             );
             ("nothing, since their nodes run with other data folders", recover.as_str())
         } else {
-            (
-                "they are served again as soon as most of their replicas are back",
+            recover = format!(
                 "start these nodes again, or repair their connections; if they run, ask one of them, since this node may \
-                 be cut off. docs/disasters.md has what to do if their disks are lost",
-            )
+                 be cut off. If their disks are lost, follow {procedure}"
+            );
+            ("they are served again as soon as most of their replicas are back", recover.as_str())
         };
         (*count > 0).then(|| Problem {
             code: ProblemCode::ShardsUnavailable,
@@ -307,12 +318,13 @@ impl Observed {
         let silent = self.members.iter().filter(|(_, contact)| *contact != Contact::Answers);
         let silent: Vec<&str> = silent.map(|(name, _)| name.as_str()).collect();
         let (what, remedy) = if self.members.is_empty() {
-            (cause.map_or_else(String::new, |why| format!(": {why}")), "look into the log of this node")
+            (cause.map_or_else(String::new, |why| format!(": {why}")), "look into the log of this node".into())
         } else if 2 * silent.len() >= self.members.len() {
             let (lost, all) = (silent.len(), self.members.len());
-            (format!(": {lost} of its {all} members do not answer: {}", list(&silent)), "start these nodes again")
+            let remedy = format!("start these nodes again; if their disks are lost, follow {}", self.procedure());
+            (format!(": {lost} of its {all} members do not answer: {}", list(&silent)), remedy)
         } else {
-            (", although most of its members do".into(), "if it lasts, look into the logs of its members")
+            (", although most of its members do".into(), "if it lasts, look into the logs of its members".into())
         };
         Some(Problem {
             code: ProblemCode::NoProphet,
@@ -320,7 +332,7 @@ impl Observed {
             what: format!("Prophet does not answer{what}"),
             since_ms: silence.map(millis),
             under_way: "shards that have their majority are served, but none is repaired, moved or split".into(),
-            remedy: remedy.into(),
+            remedy,
         })
     }
 
@@ -395,16 +407,19 @@ impl Observed {
             }
             _ => (Severity::Risk, format!("its replicas ({replicas}) are replaced after {:.0?}", self.down_time)),
         };
+        // A drain cannot end while one of the store's shards lacks its majority.
+        let farewell = if self.shards.unavailable.missing.contains(&store.info.id) {
+            format!("follow {}", self.procedure())
+        } else {
+            format!("{}, as in \"A node is lost\" in docs/disasters.md", self.retirement(store))
+        };
         Some(Problem {
             code: ProblemCode::NodeSilent,
             severity,
             what: format!("{name} does not answer{}", cause.map_or_else(String::new, |why| format!(" at {why}"))),
             since_ms: silence.map(millis),
             under_way,
-            remedy: format!(
-                "start it again, or repair its connections; if it is not to come back, {}",
-                self.retirement(store)
-            ),
+            remedy: format!("start it again, or repair its connections; if it is not to come back, {farewell}"),
         })
     }
 
@@ -446,7 +461,8 @@ impl Observed {
             under_way: format!("Prophet works with {answering} of its {all} members, and needs {needed}"),
             remedy: format!(
                 "start it again, or repair its connections. Give it an empty folder only if its disk is lost and all \
-                 shards serve without it; if it is not to come back, `matrixkv ctl prophet remove {name}`"
+                 shards serve without it; if it is not to come back, `matrixkv ctl prophet remove {name}`, as in \
+                 \"A member of Prophet is lost\" in docs/disasters.md"
             ),
         })
     }
@@ -681,7 +697,8 @@ mod tests {
         let remedy = |cluster: &Observed| {
             let problems = cluster.health().problems;
             let silent = problems.iter().find(|problem| problem.code == ProblemCode::NodeSilent).unwrap();
-            silent.remedy.split_once("come back, ").unwrap().1.to_owned()
+            let steps = silent.remedy.split_once("come back, ").unwrap().1;
+            steps.strip_suffix(r#", as in "A node is lost" in docs/disasters.md"#).unwrap().to_owned()
         };
         let mut cluster = observed([SILENT(9), Contact::Answers, Contact::Answers, Contact::Answers], acts());
         assert_eq!(remedy(&cluster), "`matrixkv ctl drain 1`, and then `matrixkv ctl remove-store 1`");
@@ -689,6 +706,20 @@ mod tests {
         assert!(remedy(&cluster).starts_with("add a node"));
         cluster.stores.get_mut(&StoreId(1)).unwrap().replicas = 0;
         assert_eq!(remedy(&cluster), "`matrixkv ctl remove-store 1`");
+    }
+
+    #[test]
+    fn all_remedies_for_lost_disks_name_the_procedure_for_what_has_survived() {
+        for (contacts, procedure) in [
+            ([SILENT(9), SILENT(9), Contact::Answers, Contact::Answers], "Shards have lost their majority"),
+            ([SILENT(9), SILENT(9), SILENT(9), Contact::Answers], "Most disks are lost"),
+        ] {
+            let problems = observed(contacts, Leader::Silent(None)).health().problems;
+            for code in [ProblemCode::ShardsUnavailable, ProblemCode::NoProphet, ProblemCode::NodeSilent] {
+                let Problem { remedy, .. } = problems.iter().find(|problem| problem.code == code).unwrap();
+                assert!(remedy.contains(procedure) && !remedy.contains("drain"), "{remedy}");
+            }
+        }
     }
 
     #[test]
