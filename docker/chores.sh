@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # The chores of docs/containers.md on docker/secure, beside a client that must see no error: a fourth node, a replaced
-# member, new tokens and certificates. Then the loss of all nodes, and a restore of the nightly backup.
+# member, new tokens and certificates, a rolling restart. Then the loss of all nodes, and a restore of the nightly backup.
 # Exit status 77: no engine answers.
 #   BIN=FILE   the program that the image wraps (default: target/release/matrixkv)
 set -euo pipefail
@@ -76,27 +76,39 @@ for user in app admin backup; do
 done
 for node in node0 node2 node3; do ./secret.sh node "$node"; done
 # The restarts end all connections that began with the old certificates.
-for node in node0 node2; do
-    must status --can-stop "$node"
-    restart "$node"
-    must settled --calm 0
-done
-say "new tokens and certificates"
+before=$(compose ps -q node0 node2 node3)
+./restart.sh || fail "the rolling restart"
+! compose ps -q node0 node2 node3 | grep -F "$before" || fail "a node was not restarted"
+# No setting is left with which a later `up` would restart several members at once.
+before=$(compose ps -q node0 node2 node3)
+compose up -d node0 node2 node3
+[ "$(compose ps -q node0 node2 node3)" = "$before" ] || fail "\`up\` has restarted a node"
+say "new tokens and certificates, and a rolling restart"
 
 touch "$work/enough"
 wait "$writer" || fail "the client has seen an error: $(cat "$work/client.log")"
 wait "$holder" || fail "the lock was lost"
 say "the client has written $(wc -l <"$work/written") rows without an error"
 
+compose stop node3
+before=$(compose ps -q node0 node2)
+echo 'services: { node3: { command: [--no-such-flag] } }' >broken.yml
+! WAIT=5 COMPOSE_FILE=compose.yml:broken.yml ./restart.sh || fail "a node that cannot start was not noticed"
+[ "$(compose ps -q node0 node2)" = "$before" ] || fail "a second member was stopped"
+./restart.sh || fail "the rolling restart after a failed one"
+say "a rolling restart stops no second member"
+
 BACKUP_AT=$(date -u -d '70 seconds' +%H:%M) restart backup
 node0=$(docker inspect -f '{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}' "$(compose ps -q node0)")
 curl -sf "http://$node0:9464/metrics" | grep '^matrixkv_peer_round_trip_seconds{peer="node3"}' || fail "the metrics"
 within 120 "the nightly backup is made" advises "The last backup was completed"
-compose rm -sf node0 node2 node3
+# The backup does not have this token.
+./secret.sh token admin
+compose rm -sf node0 node2 node3 backup
 docker volume rm "$prefix"_node{0,1,2,3}
-rm .env
-compose up -d node0 node1 node2
-must settled --calm 0
+./setup.sh || fail "the setup after the loss of all volumes"
 must restore "/data/matrixkv/nightly/$(ctl backups /data/matrixkv/nightly | grep -o '[0-9]\{6\}-[0-9TZ]*-[0-9a-f]*')"
 [ "$(app scan --prefix app/ --all | grep -c 'value$')" = "$(wc -l <"$work/written")" ] || fail "rows are missing"
+must user list
+[ -n "$(compose ps -q backup)" ] || fail "the nightly backup does not run"
 say "the nightly backup is restored, with its users"

@@ -37,8 +37,14 @@ x-client: &client
   # For a BACKUPS of the form s3://BUCKET/PATH. Each is passed on if it is set.
   AWS_ACCESS_KEY_ID:
   AWS_SECRET_ACCESS_KEY:
+  AWS_SESSION_TOKEN:
   AWS_REGION:
+  AWS_DEFAULT_REGION:
+  AWS_ENDPOINT_URL_S3:
   AWS_ENDPOINT_URL:
+  AWS_ENDPOINT:
+  # A path in the container, such as /secrets/s3.crt for a file in secrets/admin and secrets/backup.
+  AWS_CA_BUNDLE:
 
 services:
   node0:

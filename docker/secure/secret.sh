@@ -2,7 +2,7 @@
 # Makes or renews a secret of the cluster of compose.yml, in secrets/NAME. Running containers pick it up by themselves.
 #   ./secret.sh node NAME       the certificate of a node
 #   ./secret.sh client NAME     the certificate of a client
-#   ./secret.sh token NAME      a new token for the user NAME; the old one stays valid for an hour
+#   ./secret.sh token NAME      a new token for the user NAME; the old one stays valid for an hour, and is kept in secrets/old-tokens
 #   ./secret.sh user NAME ...   a new user, with the options of `ctl user add`
 # The files are readable by all, since the containers run as another user. Only its owner can enter secrets/ itself.
 set -euo pipefail
@@ -11,7 +11,7 @@ cd "$(dirname "$0")"
 kind=$1 name=$2
 shift 2
 case $name in
-    "" | ca | .* | */*) echo "$name cannot name a folder of secrets/" >&2; exit 2 ;;
+    "" | ca | old-tokens | .* | */*) echo "$name cannot name a folder of secrets/" >&2; exit 2 ;;
 esac
 # shellcheck source=docker/secure/compose.sh
 . ./compose.sh
@@ -42,6 +42,7 @@ case $kind in
         if [ "$kind" = token ]; then command=rotate; else command=add; fi
         # The last line is the token. A refusal ends this script before the old file is replaced.
         printed=$(compose run --rm -T ctl user "$command" "$name" "$@")
+        keep_token "$name"
         tail -n 1 <<<"$printed" | publish token
         ;;
     *) echo "$kind: node, client, token and user are valid" >&2; exit 2 ;;

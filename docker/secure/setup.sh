@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Makes the certificates, starts the three nodes of compose.yml, adds the users `admin` and `backup`, and starts the
-# nightly backup. It keeps the secrets that are there, so it can be repeated.
+# nightly backup. It keeps the secrets and the containers that are there, so it can be repeated. Only a cluster that has
+# lost its volumes gets new tokens for these two users, which a restore then leaves alone.
 set -euo pipefail
 cd "$(dirname "$0")"
 # shellcheck source=docker/secure/compose.sh
@@ -14,8 +15,17 @@ for client in admin backup; do
 done
 # A cluster without users takes any token, but `ctl` needs the file.
 [ -e secrets/admin/token ] || install -m 644 /dev/null secrets/admin/token
-compose up -d node0 node1 node2
+IFS=, read -ra members <<<"$(compose config | sed -n 's/^ *MATRIXKV_PEERS: //p' | sort -u)"
+# Otherwise a changed setting would restart all members at once.
+compose up -d --no-recreate "${members[@]}"
 compose run --rm -T ctl settled --calm 0
+users=$(compose run --rm -T ctl -o json user list)
+if [[ $users != *'"name"'* ]]; then
+    for user in admin backup; do
+        keep_token "$user"
+        install -m 644 /dev/null "secrets/$user/token"
+    done
+fi
 [ -s secrets/admin/token ] || ./secret.sh user admin --role admin
 [ -s secrets/backup/token ] || ./secret.sh user backup --backup
 compose up -d backup
