@@ -15,7 +15,7 @@ use madsim::{
 use crate::{
     cluster::Cluster,
     env::KillKind,
-    fault::{Drained, Fault, Injected, Network, Site, heal_links, post},
+    fault::{Drained, Fault, Injected, Network, Site, heal_links, post, skip},
     plan::{Change, Timed},
     world::{State, World},
 };
@@ -98,13 +98,13 @@ async fn inject(site: Site<World>, timed: Timed) {
     site.cluster.sleep_until(timed.at).await;
     let count = site.cluster.record().counters().faults(site.name);
     let mut unfinished = Unfinished { site: &site, count_before: Some(count) };
-    let is_skipped = match timed.aimed(&site.cluster).await {
-        Some(fault) => fault.simulate(&site).await == Injected::Skipped,
-        None => true,
+    let injected = match timed.aimed(&site.cluster).await {
+        Some(fault) => fault.simulate(&site).await,
+        None => Injected::Skipped(skip::NO_AIM),
     };
     unfinished.count_before = None;
-    if is_skipped {
-        site.cluster.record().skip(site.name);
+    if let Injected::Skipped(why) = injected {
+        site.cluster.record().skip(site.name, why);
     }
 }
 
@@ -120,7 +120,7 @@ impl Drop for Unfinished<'_> {
     fn drop(&mut self) {
         let (record, name) = (self.site.cluster.record(), self.site.name);
         if self.count_before.is_some_and(|before| before == record.counters().faults(name)) {
-            record.skip(name);
+            record.skip(name, skip::NO_MOMENT);
         }
     }
 }

@@ -17,6 +17,7 @@ use toml::Table;
 
 use crate::{
     cluster::{Cluster, probe},
+    fault::Injected,
     nemesis::Nemesis,
     plan::{Plan, Timed},
     show,
@@ -99,19 +100,22 @@ impl<C: Cluster> Orders<C> {
         toml::from_str(text).or_else(|error| inline().ok_or_else(|| error.to_string()))
     }
 
-    /// Injects a fault now, and waits until it has begun. False if it has found nothing to harm.
-    pub async fn inject(&self, fields: Table) -> Result<bool, String> {
+    /// Injects a fault now, and waits until it has begun.
+    pub async fn inject(&self, fields: Table) -> Result<Injected, String> {
         let timed = Timed::read_fault(fields, self.cluster.knobs())?;
         let (record, name) = (self.cluster.record(), timed.fault.name());
-        let (faults, skips, until) = (record.faults(name), record.skips(name), self.cluster.now() + BEGINNING_MAX);
+        let before = record.counters();
+        let until = self.cluster.now() + BEGINNING_MAX;
         self.sender.send(Order::Inject(timed)).map_err(|_| "the run is over")?;
-        while record.faults(name) == faults && self.cluster.now() < until {
-            if record.skips(name) > skips {
-                return Ok(false);
+        while record.faults(name) == before.faults(name) && self.cluster.now() < until {
+            if record.skips(name) > before.skips(name)
+                && let Some(why) = record.counters().skipped_since(&before, name)
+            {
+                return Ok(Injected::Skipped(why));
             }
             self.cluster.sleep(GLANCE).await;
         }
-        Ok(true)
+        Ok(Injected::Yes)
     }
 
     /// Ends all faults and the plan, and waits until the cluster is whole.

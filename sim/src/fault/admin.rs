@@ -13,7 +13,7 @@ use matrixkv::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{Breakable, Drawn, FaultType, Injected, Site, draw_node};
+use super::{Breakable, Drawn, FaultType, Injected, Site, draw_node, skip};
 use crate::{
     cluster::{Cluster, probe},
     knobs::Knobs,
@@ -118,7 +118,7 @@ impl FaultType for SplitAt {
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
         let key = site.cluster.knobs().key(self.key);
         if !split(&site.cluster, self.key as u64, &key).await {
-            return Injected::Skipped;
+            return Injected::Skipped(skip::REFUSED);
         }
         site.report(Duration::ZERO, &format!("an administrator splits a shard at {}", show::text(&key)));
         Injected::Yes
@@ -191,22 +191,22 @@ impl FaultType for Move {
 
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
         let (cluster, group) = (&site.cluster, self.group);
-        let Some(store) = store_of(cluster, self.node).await else { return Injected::Skipped };
-        let Some(asked) = running_node(cluster, group) else { return Injected::Skipped };
+        let Some(store) = store_of(cluster, self.node).await else { return Injected::Skipped(skip::NO_STORE) };
+        let Some(asked) = running_node(cluster, group) else { return Injected::Skipped("no node runs") };
         let (own, mut all) = (shards_on(cluster, self.node).await, shards_on(cluster, asked).await);
         // A shard that the command fits, if there is one. Otherwise the command must be refused.
         let fits = |shard: &u64| own.contains(shard) != (self.what == MoveKind::Add);
         if all.iter().any(fits) {
             all.retain(fits);
         }
-        let Some(index) = group.checked_rem(all.len() as u64) else { return Injected::Skipped };
+        let Some(index) = group.checked_rem(all.len() as u64) else { return Injected::Skipped("no shard is known") };
         let shard = all[index as usize];
         if self.what == MoveKind::Remove {
             cluster.record().observer.intend(|intents| intents.may_shrink.insert(ShardId(shard)));
         }
         let body = format!("{{\"command\":\"{}\",\"shard\":{shard},\"store\":{store}}}", self.name());
         if !post(cluster, group, "/operators", body).await {
-            return Injected::Skipped;
+            return Injected::Skipped(skip::REFUSED);
         }
         let (shard, store) = (ShardId(shard), StoreId(store));
         let what = match self.what {
@@ -250,14 +250,14 @@ impl FaultType for Drain {
     }
 
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
-        let Some(store) = store_of(&site.cluster, self.node).await else { return Injected::Skipped };
+        let Some(store) = store_of(&site.cluster, self.node).await else { return Injected::Skipped(skip::NO_STORE) };
         let is_done = begin_drain(site, store).await;
         if is_done {
             site.report(self.lasts, &format!("an administrator drains {}", StoreId(store)));
             site.cluster.sleep(self.lasts).await;
         }
         end_drain(site, store).await;
-        if is_done { Injected::Yes } else { Injected::Skipped }
+        if is_done { Injected::Yes } else { Injected::Skipped(skip::REFUSED) }
     }
 }
 

@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use strum::VariantArray;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::{Breakable, Drawn, FaultType, Injected, Site, draw_node, running};
+use super::{Breakable, Drawn, FaultType, Injected, Site, draw_node, running, skip};
 use crate::{
     check::Invariant,
     cluster::PATIENCE,
@@ -80,7 +80,7 @@ impl FaultType for BadFrames {
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = site.cluster.clone();
         let Some(node) = running(&world, Target::Node(self.node)) else {
-            return Injected::Skipped;
+            return Injected::Skipped(skip::NODE_AWAY);
         };
         site.report(Duration::ZERO, &self.words());
         let sending = site.cluster.watcher().spawn(async move {

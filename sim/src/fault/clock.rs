@@ -5,7 +5,7 @@ use std::{ops::RangeInclusive, time::Duration};
 use matrixkv::types::Rng;
 use serde::{Deserialize, Serialize};
 
-use super::{Drawn, FaultType, Injected, Site};
+use super::{Drawn, FaultType, Injected, Site, skip};
 use crate::{cluster::Cluster, knobs::Knobs, show, span, target::Target, world::World};
 
 /// How many millionths a clock may run too fast.
@@ -42,8 +42,8 @@ impl FaultType for ClockJump {
     }
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
-        let Some(node) = site.cluster.resolve(self.node) else { return Injected::Skipped };
-        let Some(clock) = site.cluster.clock(node) else { return Injected::Skipped };
+        let Some(node) = site.cluster.resolve(self.node) else { return Injected::Skipped(skip::NO_LEADER) };
+        let Some(clock) = site.cluster.clock(node) else { return Injected::Skipped(skip::NODE_AWAY) };
         clock.jump(self.by);
         site.report(Duration::ZERO, &format!("the clock of node{node} goes {} ahead", show::time(self.by)));
         Injected::Yes
@@ -138,8 +138,8 @@ impl FaultType for ClockFreeze {
 
 async fn run_wrong(site: &Site<World>, node: Target, millionths: i32, lasts: Duration, how: &str) -> Injected {
     let world = &site.cluster;
-    let Some(node) = world.resolve(node) else { return Injected::Skipped };
-    let Some(clock) = world.clock(node) else { return Injected::Skipped };
+    let Some(node) = world.resolve(node) else { return Injected::Skipped(skip::NO_LEADER) };
+    let Some(clock) = world.clock(node) else { return Injected::Skipped(skip::NODE_AWAY) };
     world.set_drift(&clock, millionths);
     site.report(lasts, &format!("the clock of node{node} {how}"));
     world.sleep(lasts).await;

@@ -10,7 +10,7 @@ use matrixkv::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{Drawn, FaultType, Injected, Site, pick};
+use super::{Drawn, FaultType, Injected, Site, pick, skip};
 use crate::{
     check::sums::{JOURNAL, PROPHET, PROPHET_JOURNAL, STORE, VALUES},
     cluster::{Cluster, probe},
@@ -92,13 +92,15 @@ impl FaultType for Damage {
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
-        let Some(node) = kill_when_fully_replicated(world, self.node).await else { return Injected::Skipped };
+        let Some(node) = kill_when_fully_replicated(world, self.node).await else {
+            return Injected::Skipped(skip::NEVER_WHOLE);
+        };
         let injected = match at_rest(world, node, self.group, self.what) {
             Ok(Some(shard)) => {
                 site.report(Duration::ZERO, &format!("{} of {shard} on node{node}", self.what));
                 Injected::Yes
             }
-            Ok(None) => Injected::Skipped,
+            Ok(None) => Injected::Skipped("its node has no such row"),
             Err(error) => sound(node, &error),
         };
         world.restart(node);
@@ -191,13 +193,15 @@ impl FaultType for BitFlip {
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
-        let Some(node) = kill_when_fully_replicated(world, self.node).await else { return Injected::Skipped };
+        let Some(node) = kill_when_fully_replicated(world, self.node).await else {
+            return Injected::Skipped(skip::NEVER_WHOLE);
+        };
         let injected = !world.is_spoiled(node) && !world.model().intents.damage.has_rot && self.flip(world, node);
         if injected {
             site.report(Duration::ZERO, &format!("a bit on the disk of node{node} flips, {}", self.part));
         }
         world.restart(node);
-        if injected { Injected::Yes } else { Injected::Skipped }
+        if injected { Injected::Yes } else { Injected::Skipped("its node is damaged already, or has no such part") }
     }
 }
 

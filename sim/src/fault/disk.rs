@@ -5,7 +5,7 @@ use std::{fmt, time::Duration};
 use matrixkv::types::Rng;
 use serde::{Deserialize, Serialize};
 
-use super::{Drawn, FaultType, Injected, Site, running};
+use super::{Drawn, FaultType, Injected, Site, running, skip};
 use crate::{
     check::Invariant,
     cluster::Cluster,
@@ -58,7 +58,7 @@ impl FaultType for DiskStall {
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
-        let Some(node) = running(world, self.node) else { return Injected::Skipped };
+        let Some(node) = running(world, self.node) else { return Injected::Skipped(skip::NODE_AWAY) };
         world.disk(node).stall_for(self.lasts);
         site.report(self.lasts, &format!("no operation of the disk of node{node} ends"));
         world.sleep(self.lasts).await;
@@ -105,7 +105,7 @@ impl FaultType for SlowDisk {
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let (world, latency) = (&site.cluster, self.latency);
-        let Some(node) = running(world, self.node) else { return Injected::Skipped };
+        let Some(node) = running(world, self.node) else { return Injected::Skipped(skip::NODE_AWAY) };
         world.disk(node).set_latency(latency, latency);
         site.report(self.lasts, &format!("each operation of the disk of node{node} takes {}", show::time(latency)));
         world.sleep(self.lasts).await;
@@ -179,14 +179,14 @@ impl FaultType for DiskError {
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
-        let Some(node) = running(world, self.node) else { return Injected::Skipped };
+        let Some(node) = running(world, self.node) else { return Injected::Skipped(skip::NODE_AWAY) };
         let disk = world.disk(node);
         match self.on {
             Access::Change => disk.arm_error(self.operation),
             Access::Sync => disk.arm_error_among(Among::Syncs, self.operation),
             Access::Read => {
                 if !world.kill(node, KillKind::Process).await {
-                    return Injected::Skipped;
+                    return Injected::Skipped(skip::NODE_AWAY);
                 }
                 world.restart(node);
                 disk.arm_read_error(self.operation);
@@ -202,7 +202,7 @@ impl FaultType for DiskError {
         }
         if world.state(node) != State::Down || !disk.failed() {
             disk.disarm();
-            return Injected::Skipped;
+            return Injected::Skipped(skip::DISK_UNUSED);
         }
         site.report(self.down, &format!("a {} of the disk of node{node} fails, and the node stops", self.on));
         world.sleep(self.down).await;
@@ -251,7 +251,7 @@ impl FaultType for DiskFull {
     }
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
-        let Some(node) = running(&site.cluster, self.node) else { return Injected::Skipped };
+        let Some(node) = running(&site.cluster, self.node) else { return Injected::Skipped(skip::NODE_AWAY) };
         site.cluster.disk(node).fill_up(self.left);
         site.report(self.lasts, &format!("the disk of node{node} has {} bytes left", self.left));
         site.cluster.sleep(self.lasts).await;
@@ -294,9 +294,11 @@ impl FaultType for FullStart {
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
         let has_ballast = |node: &usize| world.disk(*node).has_file(BALLAST);
-        let Some(node) = running(world, self.node).filter(has_ballast) else { return Injected::Skipped };
+        let Some(node) = running(world, self.node).filter(has_ballast) else {
+            return Injected::Skipped("its node does not run, or has no ballast file");
+        };
         if !world.kill(node, KillKind::Process).await {
-            return Injected::Skipped;
+            return Injected::Skipped(skip::NODE_AWAY);
         }
         world.disk(node).fill_up(0);
         site.report(self.lasts, &format!("node{node} is killed, and starts again on a disk without a free byte"));

@@ -13,6 +13,7 @@ use super::{
     draw_node,
     power::lose_power_everywhere,
     procedure::Procedure,
+    skip,
 };
 use crate::{
     check::Invariant,
@@ -96,7 +97,7 @@ impl EmptyFolder {
             stores.extend(store_of(world, *node).await);
         }
         if !wait_for_survivors(world, &nodes).await {
-            return Injected::Skipped;
+            return Injected::Skipped(skip::NO_LOSS);
         }
         let mut emptied = living_shards(world);
         emptied.retain(|shard| surviving_voters(world, shard, &nodes).is_empty());
@@ -228,7 +229,7 @@ impl FaultType for EmptyFolder {
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let (world, node) = (&site.cluster, self.node);
         if !wait_for_a_loss(world).await {
-            return Injected::Skipped;
+            return Injected::Skipped(skip::NO_LOSS);
         }
         if !self.also.is_empty() {
             return self.lose_majorities(site).await;
@@ -238,7 +239,7 @@ impl FaultType for EmptyFolder {
         let drained = store.filter(|_| self.is_drained);
         let is_drained = if let Some(store) = drained { begin_drain(site, store).await } else { false };
         if !world.kill(node, KillKind::Power).await {
-            return Injected::Skipped;
+            return Injected::Skipped(skip::NODE_AWAY);
         }
         let others = self.stop_others(world).await;
         world.lose_folder(node);
@@ -386,15 +387,15 @@ impl FaultType for OldFolder {
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let (world, node) = (&site.cluster, self.node);
         if !wait_for_a_loss(world).await {
-            return Injected::Skipped;
+            return Injected::Skipped(skip::NO_LOSS);
         }
-        let Some(image) = self.copy(world).await else { return Injected::Skipped };
+        let Some(image) = self.copy(world).await else { return Injected::Skipped(skip::NODE_AWAY) };
         let is_replaced = match self.ahead {
             Duration::ZERO => self.replace_among_others(site, &image).await,
             _ => self.replace_in_outage(site, &image).await,
         };
         if !is_replaced {
-            return Injected::Skipped;
+            return Injected::Skipped(skip::NO_LOSS);
         }
         demand_silence(world, node).await;
         // A copy must be refused each time that it starts.

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use matrixkv::types::Rng;
 use serde::{Deserialize, Serialize};
 
-use super::{Breakable, Drawn, FaultType, Injected, Site, draw_pair, network::check_pair, pick};
+use super::{Breakable, Drawn, FaultType, Injected, Site, draw_pair, network::check_pair, pick, skip};
 use crate::{
     env::Policy,
     knobs::{Knobs, Links},
@@ -85,7 +85,7 @@ impl FaultType for BadLinks {
 
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
         if !site.cluster.can_have(&self.links) {
-            return Injected::Skipped;
+            return Injected::Skipped(skip::LINKS);
         }
         site.report(self.lasts, &self.words());
         site.network.harm().links.insert(site.number, self.links);
@@ -139,7 +139,7 @@ impl FaultType for BadLink {
 
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
         if !site.cluster.can_have(&self.links) {
-            return Injected::Skipped;
+            return Injected::Skipped(skip::LINKS);
         }
         site.report(self.lasts, &format!("the link {}", self.words()));
         site.network.harm().single.insert(site.number, ((self.from, self.to), self.links));

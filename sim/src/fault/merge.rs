@@ -11,7 +11,7 @@ use super::{
     Breakable, Drawn, FaultType, Injected, Pause, Site,
     admin::{post, running_node, split},
     disaster::is_boundary_of_witness,
-    draw_node, draw_span,
+    draw_node, draw_span, skip,
 };
 use crate::{
     cluster::{Cluster, call::elements, probe},
@@ -81,17 +81,21 @@ impl FaultType for MergeAt {
     }
 
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
-        let Some(key) = choose_boundary(&site.cluster, self.group).await else { return Injected::Skipped };
+        let Some(key) = choose_boundary(&site.cluster, self.group).await else {
+            return Injected::Skipped(skip::NO_BOUNDARY);
+        };
         if !merge(&site.cluster, self.group, &key).await {
-            return Injected::Skipped;
+            return Injected::Skipped(skip::REFUSED);
         }
         report(site, &key);
         Injected::Yes
     }
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
-        let Some(key) = choose_boundary(&site.cluster, self.group).await else { return Injected::Skipped };
-        if merge_and_judge(site, self.group, &key).await { Injected::Yes } else { Injected::Skipped }
+        let Some(key) = choose_boundary(&site.cluster, self.group).await else {
+            return Injected::Skipped(skip::NO_BOUNDARY);
+        };
+        if merge_and_judge(site, self.group, &key).await { Injected::Yes } else { Injected::Skipped(skip::REFUSED) }
     }
 }
 
@@ -139,7 +143,7 @@ impl FaultType for MergeAndSplit {
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
-        let Some(key) = choose_boundary(world, self.group).await else { return Injected::Skipped };
+        let Some(key) = choose_boundary(world, self.group).await else { return Injected::Skipped(skip::NO_BOUNDARY) };
         let until = world.now() + self.lasts() * 2;
         let pause = async {
             world.sleep(self.delay).await;

@@ -30,6 +30,7 @@ mod removal;
 mod rot;
 mod rude_clients;
 mod settings;
+pub(crate) mod skip;
 mod stranger;
 mod upkeep;
 
@@ -131,7 +132,7 @@ pub trait FaultType: Sized + Sync {
 
     /// Injects the fault into any cluster.
     fn inject<C: Breakable>(&self, _site: &Site<C>) -> impl Future<Output = Injected> + Send {
-        async { Injected::Skipped }
+        async { Injected::Skipped("it exists only in simulations") }
     }
 
     /// Injects the fault into the simulated world.
@@ -145,8 +146,8 @@ pub trait FaultType: Sized + Sync {
 pub enum Injected {
     /// It did.
     Yes,
-    /// Its node was away, or this cluster cannot have such a fault.
-    Skipped,
+    /// It did not, for this reason, which a report prints after "since".
+    Skipped(&'static str),
 }
 
 /// The place of a fault.

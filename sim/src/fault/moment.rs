@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     Access, ArmedCrash, DiskError, DiskStall, Drawn, FaultType, Injected, Isolate, Kill, Pause, PowerLoss, ReadErrors,
-    Restart, Site, draw_span, pick,
+    Restart, Site, draw_span, pick, skip,
 };
 use crate::{
     check::Moment,
@@ -64,7 +64,9 @@ impl Harm {
             Harm::Deaf => site.deafen(number, lasts).await,
             Harm::ArmedCrash(operation) => ArmedCrash { node, operation, down: lasts }.simulate(site).await,
             Harm::SyncError => DiskError { node, on: Access::Sync, operation: 1, down: lasts }.simulate(site).await,
-            Harm::ReadError if !site.cluster.knobs().all_know(ClusterVersion::REPAIRS) => Injected::Skipped,
+            Harm::ReadError if !site.cluster.knobs().all_know(ClusterVersion::REPAIRS) => {
+                Injected::Skipped("an older build cannot bear it")
+            }
             Harm::ReadError => {
                 ReadErrors { nodes: vec![number], at_start: false, after: 0, errors: 1 }.simulate(site).await
             }
@@ -205,11 +207,11 @@ impl FaultType for AtMoment {
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let Some(number) = site.cluster.record().observer.triggers().next_moment(self.moment).await else {
-            return Injected::Skipped;
+            return Injected::Skipped(skip::NO_MOMENT);
         };
         pause(self.delay).await;
         let Some(number) = site.cluster.resolve(self.victim.unwrap_or(Target::Node(number))) else {
-            return Injected::Skipped;
+            return Injected::Skipped(skip::NO_LEADER);
         };
         self.harm.inflict(site, number, self.lasts).await
     }
@@ -242,7 +244,7 @@ impl FaultType for Rush {
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let Some(node) = site.cluster.record().observer.triggers().next_moment(self.moment).await else {
-            return Injected::Skipped;
+            return Injected::Skipped(skip::NO_MOMENT);
         };
         pause(self.delay).await;
         site.cluster.rush();

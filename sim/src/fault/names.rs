@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, time::Duration};
 use matrixkv::types::Rng;
 use serde::{Deserialize, Serialize};
 
-use super::{Drawn, FaultType, Injected, Site, draw_lasting, pick};
+use super::{Drawn, FaultType, Injected, Site, draw_lasting, pick, skip};
 use crate::{
     cluster::Cluster,
     env::{KillKind, NameTrouble},
@@ -132,7 +132,7 @@ impl FaultType for WrongAddress {
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
-        let Some(node) = super::running(world, self.node) else { return Injected::Skipped };
+        let Some(node) = super::running(world, self.node) else { return Injected::Skipped(skip::NODE_AWAY) };
         site.report(self.lasts, &format!("node{node} restarts with a wrong {}", self.address.key()));
         world.advertise_wrongly(node, Some(self.address));
         restart(world, &[node]).await;

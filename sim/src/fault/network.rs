@@ -11,7 +11,7 @@ use std::{
 use matrixkv::types::Rng;
 use serde::{Deserialize, Serialize};
 
-use super::{Breakable, Drawn, FaultType, Injected, Site, draw_lasting, draw_node, draw_pair};
+use super::{Breakable, Drawn, FaultType, Injected, Site, draw_lasting, draw_node, draw_pair, skip};
 use crate::{knobs::Knobs, knobs::Links, show, span, target::Target, world::World};
 
 /// From one node to another.
@@ -188,7 +188,7 @@ impl FaultType for CutLink {
     }
 
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
-        let Some(node) = site.cluster.resolve(self.node).await else { return Injected::Skipped };
+        let Some(node) = site.cluster.resolve(self.node).await else { return Injected::Skipped(skip::NO_LEADER) };
         let other = (self.other + usize::from(self.other == node)) % site.cluster.knobs().nodes;
         site.cut_sides(&[node], &[other], self.lasts).await
     }
@@ -272,7 +272,7 @@ impl FaultType for Isolate {
     }
 
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
-        let Some(node) = site.cluster.resolve(self.node).await else { return Injected::Skipped };
+        let Some(node) = site.cluster.resolve(self.node).await else { return Injected::Skipped(skip::NO_LEADER) };
         site.cut_sides(&[node], &site.others(&[node]), self.lasts).await
     }
 }
@@ -352,7 +352,7 @@ impl FaultType for Reset {
         let observer = &site.cluster.record().observer;
         let before = observer.model().leaders();
         if !site.cluster.reset(self.a, self.b).await {
-            return Injected::Skipped;
+            return Injected::Skipped("it needs two different nodes that run");
         }
         site.report(Duration::ZERO, &format!("the connections between node{} and node{} break", self.a, self.b));
         site.cluster.sleep(site.cluster.knobs().election_timeout() * 2).await;

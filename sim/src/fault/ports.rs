@@ -5,7 +5,7 @@ use std::time::Duration;
 use matrixkv::types::Rng;
 use serde::{Deserialize, Serialize};
 
-use super::{Drawn, FaultType, Injected, Site};
+use super::{Drawn, FaultType, Injected, Site, skip};
 use crate::{
     cluster::{Cluster, probe},
     env::KillKind,
@@ -54,7 +54,7 @@ impl FaultType for NewPorts {
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
         if probe::has_all_members(world).await.is_err() {
-            return Injected::Skipped;
+            return Injected::Skipped("Prophet lacks a member");
         }
         let nodes: Vec<usize> = match self.node {
             Some(node) => world.resolve(node).into_iter().collect(),
@@ -62,7 +62,7 @@ impl FaultType for NewPorts {
         };
         let killed: Vec<_> = nodes.iter().copied().filter(|node| world.end(*node, KillKind::Process)).collect();
         if killed.is_empty() {
-            return Injected::Skipped;
+            return Injected::Skipped(skip::NODE_AWAY);
         }
         nodes.into_iter().for_each(|node| world.change_ports(node));
         site.report(self.down, &format!("{}: killed, and started again at other ports", show::nodes(&killed)));

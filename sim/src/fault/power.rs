@@ -5,7 +5,7 @@ use std::time::Duration;
 use matrixkv::types::Rng;
 use serde::{Deserialize, Serialize};
 
-use super::{Drawn, FaultType, GLANCE, Injected, Site, draw_span, running};
+use super::{Drawn, FaultType, GLANCE, Injected, Site, draw_span, running, skip};
 use crate::{
     cluster::Cluster,
     env::{Among, KillKind},
@@ -51,9 +51,9 @@ impl FaultType for PowerLoss {
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
-        let Some(node) = world.resolve(self.node) else { return Injected::Skipped };
+        let Some(node) = world.resolve(self.node) else { return Injected::Skipped(skip::NO_LEADER) };
         if !world.kill(node, KillKind::Power).await {
-            return Injected::Skipped;
+            return Injected::Skipped(skip::NODE_AWAY);
         }
         world.lose_power(node);
         site.report(self.down, &format!("node{node} loses power"));
@@ -95,7 +95,7 @@ impl FaultType for PowerLossAll {
         let (world, down) = (&site.cluster, &self.down);
         let nodes = lose_power_everywhere(world).await;
         if nodes.is_empty() {
-            return Injected::Skipped;
+            return Injected::Skipped(skip::NODE_AWAY);
         }
         let lasts = nodes.iter().map(|node| down[*node]).max().unwrap_or_default();
         site.report(lasts, &format!("{} lose power", show::nodes(&nodes)));
@@ -153,7 +153,7 @@ impl FaultType for ArmedCrash {
     }
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
-        let Some(node) = running(&site.cluster, self.node) else { return Injected::Skipped };
+        let Some(node) = running(&site.cluster, self.node) else { return Injected::Skipped(skip::NODE_AWAY) };
         site.cluster.disk(node).arm_crash(self.operation);
         crash_as_armed(site, node, &format!("node{node} loses power inside a disk operation"), self.down).await
     }
@@ -192,7 +192,7 @@ impl FaultType for CheckpointCrash {
     }
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
-        let Some(node) = running(&site.cluster, self.node) else { return Injected::Skipped };
+        let Some(node) = running(&site.cluster, self.node) else { return Injected::Skipped(skip::NODE_AWAY) };
         site.cluster.disk(node).arm_crash_among(Among::Files(".redb"), self.operation);
         crash_as_armed(site, node, &format!("node{node} loses power inside a checkpoint"), self.down).await
     }
@@ -206,7 +206,7 @@ async fn crash_as_armed(site: &Site<World>, node: usize, what: &str, down: Durat
     while !disk.crashed() {
         if world.state(node) != State::Up || world.now() > patience + ARMED_MAX {
             disk.disarm();
-            return Injected::Skipped;
+            return Injected::Skipped(skip::DISK_UNUSED);
         }
         if world.now() > patience {
             disk.hasten_crash();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use matrixkv::types::Rng;
 use serde::{Deserialize, Serialize};
 
-use super::{Breakable, Drawn, FaultType, Injected, Site, draw_span};
+use super::{Breakable, Drawn, FaultType, Injected, Site, draw_span, skip};
 use crate::{knobs::Knobs, show, span, target::Target};
 
 /// How long a node that dies in a loop stays away each time.
@@ -44,7 +44,7 @@ impl FaultType for Restart {
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
         let cluster = &site.cluster;
         let Some(node) = cluster.resolve(self.node).await.filter(|node| cluster.ask_to_stop(*node)) else {
-            return Injected::Skipped;
+            return Injected::Skipped(skip::NODE_AWAY);
         };
         site.report(self.down, &format!("node{node} is stopped, and started again"));
         cluster.wait_until_gone(node).await;
@@ -89,9 +89,9 @@ impl FaultType for Kill {
     }
 
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
-        let Some(node) = site.cluster.resolve(self.node).await else { return Injected::Skipped };
+        let Some(node) = site.cluster.resolve(self.node).await else { return Injected::Skipped(skip::NO_LEADER) };
         if !site.cluster.kill(node).await {
-            return Injected::Skipped;
+            return Injected::Skipped(skip::NODE_AWAY);
         }
         site.report(self.down, &format!("node{node} is killed"));
         site.cluster.sleep(self.down).await;
@@ -132,8 +132,8 @@ impl FaultType for KillLoop {
     }
 
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
-        let Some(node) = site.cluster.resolve(self.node).await else { return Injected::Skipped };
-        let mut injected = Injected::Skipped;
+        let Some(node) = site.cluster.resolve(self.node).await else { return Injected::Skipped(skip::NO_LEADER) };
+        let mut injected = Injected::Skipped(skip::NODE_AWAY);
         for uptime in &self.lives {
             if site.cluster.kill(node).await {
                 site.report(LOOP_DOWN, &format!("node{node} is killed"));
@@ -180,8 +180,8 @@ impl FaultType for Pause {
     }
 
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
-        let Some(node) = site.cluster.resolve(self.node).await else { return Injected::Skipped };
-        let Some(incarnation) = site.cluster.pause(node) else { return Injected::Skipped };
+        let Some(node) = site.cluster.resolve(self.node).await else { return Injected::Skipped(skip::NO_LEADER) };
+        let Some(incarnation) = site.cluster.pause(node) else { return Injected::Skipped(skip::NODE_AWAY) };
         site.report(self.lasts, &format!("node{node} stands still"));
         site.cluster.sleep(self.lasts).await;
         site.cluster.resume(node, incarnation);

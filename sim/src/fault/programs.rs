@@ -5,7 +5,7 @@ use std::time::Duration;
 use matrixkv::types::Rng;
 use serde::{Deserialize, Serialize};
 
-use super::{Breakable, Drawn, FaultType, Injected, Site, draw_span};
+use super::{Breakable, Drawn, FaultType, Injected, Site, draw_span, skip};
 use crate::{
     knobs::{Knobs, pick},
     span,
@@ -82,7 +82,7 @@ impl FaultType for LostAnswers {
 
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
         if !site.cluster.change_client_links(|links| _ = links.losses.insert(site.number, self.share)) {
-            return Injected::Skipped;
+            return Injected::Skipped(skip::NO_PROGRAM);
         }
         site.report(self.lasts, &self.words());
         site.cluster.sleep(self.lasts).await;
@@ -118,7 +118,7 @@ impl FaultType for CutClients {
 
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
         if !site.cluster.change_client_links(|links| _ = links.cuts.insert(site.number)) {
-            return Injected::Skipped;
+            return Injected::Skipped(skip::NO_PROGRAM);
         }
         site.report(self.lasts, &self.words());
         site.cluster.sleep(self.lasts).await;
@@ -157,7 +157,7 @@ impl FaultType for CrashMachine {
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
         let Some(machine) = world.pick_machine(self.machine).filter(|machine| world.crash_machine(*machine)) else {
-            return Injected::Skipped;
+            return Injected::Skipped(skip::NO_MACHINE);
         };
         site.report(self.down, &world.machine_name(machine));
         madsim::time::sleep(self.down).await;
@@ -196,7 +196,7 @@ impl FaultType for PauseMachine {
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
         let Some(machine) = world.pick_machine(self.machine).filter(|machine| world.pause_machine(*machine)) else {
-            return Injected::Skipped;
+            return Injected::Skipped(skip::NO_MACHINE);
         };
         site.report(self.lasts, &world.machine_name(machine));
         madsim::time::sleep(self.lasts).await;

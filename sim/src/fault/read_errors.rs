@@ -84,7 +84,7 @@ impl FaultType for ReadErrors {
             armed.push(world.disk(node));
         }
         if armed.is_empty() {
-            return Injected::Skipped;
+            return Injected::Skipped("none of its nodes runs and can bear read errors");
         }
         site.report(WAIT, &format!("reads fail, {}", self.words()));
         world.sleep(WAIT).await;

@@ -8,7 +8,7 @@ use matrixkv::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{Drawn, FaultType, Injected, Site, damage::wait_for_all_voters};
+use super::{Drawn, FaultType, Injected, Site, damage::wait_for_all_voters, skip};
 use crate::{
     check::sums::VALUES,
     cluster::Cluster,
@@ -63,11 +63,11 @@ impl FaultType for BitRot {
         let world = &site.cluster;
         // The first replicas of a cluster have no peers yet.
         if !world.model().intents.damage.has_rot && !wait_for_all_voters(world).await {
-            return Injected::Skipped;
+            return Injected::Skipped(skip::NEVER_WHOLE);
         }
         let (nodes, until) = (world.knobs().nodes, world.now() + self.lasts);
         let mut rng = seeded_rng(world.knobs().seed ^ site.number as u64, "bit-rot");
-        let mut injected = Injected::Skipped;
+        let mut injected = Injected::Skipped("no long value was hit");
         let mut were_alone = Vec::new();
         while world.now() < until {
             let mut spared = replicas_alone(world);
@@ -83,7 +83,7 @@ impl FaultType for BitRot {
                     if !rng.chance(chance) {
                         continue;
                     }
-                    if std::mem::replace(&mut injected, Injected::Yes) == Injected::Skipped {
+                    if std::mem::replace(&mut injected, Injected::Yes) != Injected::Yes {
                         site.report(until - world.now(), "bits flip in the long values of all nodes");
                     }
                     world.rot(node, if rng.chance(IN_HEAD) { head } else { value });

@@ -12,7 +12,7 @@ use matrixkv::{
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::{Drawn, FaultType, Injected, Site, draw_node, running};
+use super::{Drawn, FaultType, Injected, Site, draw_node, running, skip};
 use crate::{
     check::Invariant,
     cluster::Cluster,
@@ -54,7 +54,9 @@ impl FaultType for RudeClients {
     }
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
-        let Some(node) = running(&site.cluster, Target::Node(self.node)) else { return Injected::Skipped };
+        let Some(node) = running(&site.cluster, Target::Node(self.node)) else {
+            return Injected::Skipped(skip::NODE_AWAY);
+        };
         site.report(Duration::ZERO, &self.words());
         self.visit(&site.cluster, node).await;
         Injected::Yes

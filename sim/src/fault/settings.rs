@@ -6,7 +6,7 @@ use matrixkv::{config::ClusterSettings, types::Rng};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::{Drawn, FaultType, Injected, Site};
+use super::{Drawn, FaultType, Injected, Site, skip};
 use crate::{
     check::register::Fate,
     cluster::{Cluster, call::Call},
@@ -140,7 +140,7 @@ impl FaultType for Configure {
             }
             return Injected::Yes;
         }
-        Injected::Skipped
+        Injected::Skipped(skip::REFUSED)
     }
 }
 

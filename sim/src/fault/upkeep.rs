@@ -70,7 +70,7 @@ impl FaultType for Upkeep {
         let (world, upkeep) = (&site.cluster, self.clone());
         Procedure::wait_for_turn(world).await;
         if world.fewest_replicas() < 3 || self.replaces_disks && !world.knobs().all_know(ClusterVersion::REPAIRS) {
-            return Injected::Skipped;
+            return Injected::Skipped("it needs three replicas of each shard, and a build that repairs disks");
         }
         let what = if self.replaces_disks { "replaces the disks of" } else { "restarts" };
         site.report(Duration::ZERO, &format!("an administrator {what} {}, one after the other", self.words()));

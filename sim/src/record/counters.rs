@@ -9,6 +9,8 @@ use matrixkv_checker::judge::Successes;
 pub struct Counters {
     numbers: BTreeMap<String, u64>,
     probes: BTreeMap<&'static str, Reaches>,
+    /// The skipped faults, by their reason and their kind.
+    skipped: BTreeMap<(&'static str, &'static str), u64>,
 }
 
 /// How often a probe was reached.
@@ -30,6 +32,9 @@ impl Counters {
     pub fn add_all(&mut self, other: &Counters) {
         for (name, n) in &other.numbers {
             self.add(name.as_str(), *n);
+        }
+        for (reason_and_kind, n) in &other.skipped {
+            *self.skipped.entry(*reason_and_kind).or_default() += n;
         }
         for (situation, more) in &other.probes {
             let reaches = self.probes.entry(situation).or_default();
@@ -63,9 +68,25 @@ impl Counters {
         self.get(&fault_name(kind))
     }
 
-    /// A fault of `kind` found nothing to harm.
-    pub fn skip(&mut self, kind: &str) {
+    /// A fault of `kind` found nothing to harm, for this reason.
+    pub fn skip(&mut self, kind: &'static str, why: &'static str) {
         self.add(format!("skipped {kind}"), 1);
+        *self.skipped.entry((why, kind)).or_default() += 1;
+    }
+
+    /// A line for each reason for which faults were skipped, with their kinds and numbers.
+    pub fn skip_reasons(&self) -> Vec<String> {
+        let mut by_reason: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+        for ((why, kind), n) in &self.skipped {
+            by_reason.entry(why).or_default().push(format!("{kind} {n}"));
+        }
+        by_reason.into_iter().map(|(why, kinds)| format!("skipped {}, since {why}", kinds.join(", "))).collect()
+    }
+
+    /// Why a fault of `kind` was skipped since the counters were as in `before`, if one was.
+    pub fn skipped_since(&self, before: &Counters, kind: &str) -> Option<&'static str> {
+        let is_new = |(key, n): &(&(&'static str, &'static str), &u64)| before.skipped.get(*key) != Some(*n);
+        self.skipped.iter().filter(is_new).find(|((_, own), _)| *own == kind).map(|((why, _), _)| *why)
     }
 
     /// How often a fault of `kind` was skipped.

@@ -79,9 +79,9 @@ impl Record {
         self.print.inspect(|print| print(line));
     }
 
-    /// A fault of `kind` found nothing to harm.
-    pub fn skip(&self, kind: &str) {
-        lock(&self.counters).skip(kind);
+    /// A fault of `kind` found nothing to harm, for this reason.
+    pub fn skip(&self, kind: &'static str, why: &'static str) {
+        lock(&self.counters).skip(kind, why);
     }
 
     /// How often a fault was skipped so far.

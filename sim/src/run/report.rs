@@ -190,6 +190,10 @@ impl Report {
             writeln!(f, "  lasting  skipped, since the faults before have taken a replica or a member away")?;
         }
         writeln!(f, "  skipped  {}", counted(&|name| counters.skips(name) + late(name) as u64))?;
+        // A simulated seed draws many faults that its user has not asked for.
+        if self.plan_file.is_some() || self.trace_hash.is_none() {
+            counters.skip_reasons().iter().try_for_each(|line| writeln!(f, "           {line}"))?;
+        }
         writeln!(f, "--verbose adds the knobs, the plan and all counters")?;
         match &self.foreign_command {
             Some(command) => write!(f, "again: {command}"),
@@ -234,6 +238,7 @@ impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.write_head(f)?;
         self.write_failure(f)?;
+        self.counters.skip_reasons().iter().try_for_each(|line| writeln!(f, "{line}"))?;
         if let Some(why) = &self.undecided {
             writeln!(f, "linearizability [{}] is {why}", Invariant::Linearizable.letter())?;
         }

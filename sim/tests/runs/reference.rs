@@ -175,3 +175,16 @@ fn a_passing_report_is_brief_and_names_what_did_not_happen() {
     assert!(brief.lines().count() <= 10 && brief.contains("faults   kill-leader 1\n"), "{brief}");
     assert!(brief.contains("the pause at 12 s is skipped, since heal-at is 9 s"), "{brief}");
 }
+
+#[test]
+fn the_report_of_a_plan_says_why_each_fault_was_skipped() {
+    let faults = "fault = [{ at = '1s', fault = 'kill', node = 1, down = '2s' }, { at = '2s', fault = 'pause', node = 1 }, \
+                  { at = '2s', fault = 'lost-answers' }]";
+    let PlanFile { knobs, plan, .. } = PlanFile::parse(&format!("heal-at = '4s'\nend-at = '6s'\n{faults}")).unwrap();
+    let mut report = run(Options::of_plan(Knobs { clients: 1, ..knobs }, plan));
+    report.plan_file = Some("plan.toml".into());
+    for shown in [report.brief().to_string(), report.to_string()] {
+        assert!(shown.contains("skipped pause 1, since the node does not run"), "{shown}");
+        assert!(shown.contains("skipped lost-answers 1, since it harms a user's program"), "{shown}");
+    }
+}

@@ -155,7 +155,7 @@ impl FaultType for LoseMajority {
         let world = &site.cluster;
         // A run has one witness, and so one disaster.
         if std::mem::replace(&mut world.agenda().has_disaster, true) {
-            return Injected::Skipped;
+            return Injected::Skipped("a run has only one disaster");
         }
         let mut disaster = Disaster::prepare(world).await;
         let LoseMajority { pick, down, .. } = *self;

@@ -100,8 +100,7 @@ async fn outlast_damage(load: &Load, keeper: usize, number: u64) -> Result<(), B
         biased;
         () = is_set_aside => {}
         whole = demand_whole(world) => {
-            // The page was rewritten or freed before it was read, so there is nothing to judge.
-            world.record().skip("set-aside");
+            world.record().skip("set-aside", "the page was rewritten or freed before it was read");
             return whole;
         }
     }

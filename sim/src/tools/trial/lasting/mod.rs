@@ -34,7 +34,7 @@ pub(crate) async fn endure(world: &World, fault: LastingFault) {
     // The faults before may have taken a replica or a member away, and a node that the cluster needs keeps its damage.
     let knobs = world.knobs();
     if fault.is_damage() && (world.fewest_replicas() < knobs.nodes || world.members().len() < knobs.prophet_nodes) {
-        return world.record().skip("lasting");
+        return world.record().skip("lasting", "the faults before have taken a replica or a member away");
     }
     let leaders = world.model().leaders();
     let Some((_, leader)) = leaders.iter().find(|(shard, _)| *shard != ShardId::METADATA) else {
