@@ -81,8 +81,9 @@ fn describe(name: &str) -> Result<Vec<String>, String> {
     }
     if parts.is_empty() {
         return Err(format!(
-            "there is no fault or knob {name:?}; `{} explain` lists them, but for those within \
+            "there is no fault or knob {name:?}{}; `{} explain` lists them, but for those within \
              the knobs `lasting-fault` and `thresholds`, and `explain sites` lists the sites of `inner-calls`",
+            kinds::suggestion(name),
             simulator("")
         ));
     }

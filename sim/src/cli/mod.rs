@@ -39,7 +39,8 @@ use crate::twice::{self, How, Second, Twice};
 #[command(
     name = "matrixkv-sim",
     version,
-    about = "Runs whole MatrixKV clusters from one seed, with faults, and checks them"
+    about = "Tests stores and programs under faults, checks histories, and simulates MatrixKV clusters from one seed",
+    after_help = "The commands from `hunt` on are for contributors to MatrixKV."
 )]
 struct Cli {
     #[command(subcommand)]
@@ -48,18 +49,22 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
+    /// Test your own store (--target), your own program (-- COMMAND) or MatrixKV under faults, on real processes
+    Chaos(Box<chaos::Chaos>),
+    /// Check histories of Jepsen, Maelstrom or this program: registers, mutexes, counters, sets, banks and transactions
+    Check(histories::Check),
+    /// Write a history in another format
+    Convert(histories::Convert),
     /// Run one seed or plan and report
     Run(Run),
     /// Print the plan of a seed: what `run --plan` reads
     Plan(plans::Print),
     /// Explain the faults and knobs of a plan
     Explain(explain::Explain),
-    /// Draw a run as a self-contained HTML page
-    Replay(plans::Replay),
-    /// Run a plan against real processes on this machine, and check what the clients saw
-    Chaos(Box<chaos::Chaos>),
     /// Shrink a failing run to a small plan that still fails
     Shrink(plans::Shrink),
+    /// Draw a run as a self-contained HTML page
+    Replay(plans::Replay),
     /// Run many seeds; exit status 1 if one fails
     Sweep(sweep::Arguments),
     /// Run fresh seeds, the explorer and the engine, keep each failure, and list what was never reached
@@ -74,10 +79,6 @@ enum Command {
     Story(explore::Story),
     /// Run seeds in two processes each and compare their traces
     Twice(Compare),
-    /// Check histories of Jepsen, Maelstrom or this program: registers, mutexes, counters, sets, banks and transactions
-    Check(histories::Check),
-    /// Write a history in another format
-    Convert(histories::Convert),
     /// Plant bugs one at a time and see which seed finds each
     #[command(alias = "bite")]
     Mutants(Mutants),

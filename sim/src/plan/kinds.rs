@@ -10,6 +10,9 @@ use crate::fault::Fault;
 static KINDS: LazyLock<BTreeMap<String, Described>> =
     LazyLock::new(|| toml::from_str(include_str!("kinds.toml")).expect("the built-in kinds are valid"));
 
+/// A word in more descriptions than this, such as "node", suggests nothing.
+const SUGGESTIONS_MAX: usize = 6;
+
 /// A kind of fault, as `kinds.toml` has it.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -30,8 +33,21 @@ pub fn find(name: &str) -> Result<&'static Described, String> {
     let found = KINDS.get(name).or_else(|| in_order().find(|kind| kind.variant.as_deref() == Some(tag)));
     found.ok_or_else(|| {
         let names: Vec<_> = KINDS.keys().map(String::as_str).collect();
-        format!("fault: there is no {name:?}; the kinds are {}", names.join(", "))
+        format!("fault: there is no {name:?}{}; the kinds are {}", suggestion(name), names.join(", "))
     })
+}
+
+/// Names the kinds whose description has a word that begins with `unknown`, in brackets. Empty if there is none.
+pub fn suggestion(unknown: &str) -> String {
+    let unknown = unknown.to_lowercase();
+    let has_word = |about: &str| about.to_lowercase().split(' ').any(|word| word.starts_with(&unknown));
+    let alike = KINDS.iter().filter(|(_, kind)| has_word(&kind.about));
+    let alike: Vec<_> = alike.map(|(name, _)| format!("{name:?}")).collect();
+    if (1..=SUGGESTIONS_MAX).contains(&alike.len()) {
+        format!(" (did you mean {}?)", alike.join(" or "))
+    } else {
+        String::new()
+    }
 }
 
 /// Whether `name` is that of a kind whose variant has other kinds too.

@@ -246,7 +246,7 @@ impl Profile {
         }
         for (kind, Frequency { chance, most }) in &read.faults {
             if !Fault::kinds().iter().any(|known| known.name == kind) {
-                return Err(format!("{name}: faults.{kind}: there is no such fault"));
+                return Err(format!("{name}: faults.{kind}: there is no such fault{}", super::kinds::suggestion(kind)));
             }
             if !(0.0..=1.0).contains(chance) {
                 return Err(format!("{name}: faults.{kind}.chance: {chance}, must be 0 to 1"));

@@ -102,7 +102,10 @@ fn a_command_orders_faults_and_healing() {
     assert_eq!(exchange("MATRIXKV_REDIS", "GET b\r\nQUIT\r\n"), "$1\r\n2\r\n+OK\r\n");
 
     assert_eq!(order("POST /fault", r#"{"fault": "kill", "node": "leader of key a"}"#).0, 200);
-    assert_eq!(order("POST /fault", "clock-jump").0, 409);
+    let (status, why) = order("POST /fault", "clock-jump");
+    assert!(status == 409 && why.contains("since it exists only in simulations"), "{why}");
+    let (status, why) = order("POST /fault", "partition");
+    assert!(status == 400 && why.contains("did you mean") && why.contains(r#"\"split\"?)"#), "{why}");
     let (status, why) = order("POST /fault", r#"{"fault": "kill", "down": 2}"#);
     assert!(status == 400 && why.contains("down: "), "{why}");
 }
