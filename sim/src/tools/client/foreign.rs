@@ -18,7 +18,8 @@ pub async fn exchange<G: Cluster>(
     node: usize,
     ask: &Ask,
 ) -> (Observed, String) {
-    let reply = match request(client, store, node, ask).await {
+    let sent = Ask { key: store.stored_key(&ask.key), ..ask.clone() };
+    let reply = match request(client, store, node, &sent).await {
         Reply::Done(Some(value)) if !is_written_by_clients(&value) => {
             Reply::Nonsense(format!("{value:?}, which no client writes"))
         }

@@ -14,6 +14,7 @@ use std::{
     path::Path,
     process::Stdio,
     sync::{Mutex, MutexGuard},
+    time::{SystemTime, UNIX_EPOCH},
 };
 
 use tokio::process::Command;
@@ -32,6 +33,8 @@ pub struct ForeignStore {
     pub file: TargetFile,
     /// The name of the run: no other one has it, also if it uses the same folder.
     run: String,
+    /// The end of each key of the run.
+    key_suffix: u128,
     notes: Mutex<Notes>,
 }
 
@@ -48,7 +51,15 @@ impl ForeignStore {
     /// The store of `file` in a run whose files are in `folder`.
     pub fn new(file: TargetFile, folder: &Path) -> Self {
         let run = format!("{} in {}", std::process::id(), folder.display());
-        ForeignStore { file, run, notes: Mutex::default() }
+        let key_suffix = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
+        ForeignStore { file, run, key_suffix, notes: Mutex::default() }
+    }
+
+    /// The name in the store of the history's `key`. The checker assumes that a key is missing at first, and a store that
+    /// keeps its data outside of `{folder}` still has those of earlier runs. Only digits are added, for a client's program
+    /// that reads the key as a number.
+    pub fn stored_key(&self, key: &str) -> String {
+        format!("{key}{}", self.key_suffix)
     }
 
     /// The variable that every process of the run has in its environment, and its value.
