@@ -10,7 +10,6 @@ use std::{
 use clap::Args;
 use matrixkv_sim::{
     chaos::{self, Finished, Options, Server, Software, say, warn},
-    fault::Fault,
     foreign::{ForeignStore, TargetFile},
     knobs::{Clients, Knobs},
     linear::write_events,
@@ -29,8 +28,12 @@ const SECONDS_MIN: u64 = 10;
 /// The longest one.
 const SECONDS_MAX: u64 = 24 * 60 * 60;
 
-/// A command that has met fewer faults of the default plan has met only its opening, in which no node fails.
-const FAULTS_ENOUGH: usize = 3;
+/// A command that has met fewer faults of the default plan has met only lost answers and an outage, and no node has
+/// failed.
+const FAULTS_ENOUGH: usize = 4;
+
+/// The history in the folder of a run, if that is kept.
+const HISTORY: &str = "history.jsonl";
 
 #[derive(Args)]
 #[command(after_help = "Exit status: 0 passed, 1 violation, 2 no verdict: the run could not begin, a function never \
@@ -40,7 +43,7 @@ pub struct Chaos {
     /// With --plan it needs a COMMAND, and draws the knobs that the plan leaves out
     #[arg(long)]
     seed: Option<u64>,
-    /// A plan, as `plan --seed` prints it. Faults that do not apply to real processes are skipped and counted
+    /// A plan, as `plan --seed` prints it. Faults that do not apply to real processes are skipped, with the reason
     #[arg(long)]
     plan: Option<PathBuf>,
     /// The store: matrixkv, etcd, etcd-serializable, redis, redis-replicas, or a file like those in
@@ -64,7 +67,8 @@ pub struct Chaos {
     /// An older server binary: each node runs that until its first restart, and the new one from then on
     #[arg(long)]
     old_server: Option<PathBuf>,
-    /// Where to keep configurations, logs and data; by default a fresh folder that is kept only if the run fails
+    /// Where to keep configurations, logs, data and the history; by default a fresh folder that is kept only if the run
+    /// fails
     #[arg(long)]
     dir: Option<PathBuf>,
     /// Write each operation of the clients here, as JSON lines, or as Jepsen's EDN if the name ends in .edn
@@ -121,7 +125,9 @@ pub fn chaos(arguments: &Chaos) -> Result<bool, String> {
     if arguments.verbose {
         say(&report.to_string());
     } else if no_verdict.is_some() {
-        say(&format!("{}\nagain: {}", report.summary(), report.again()));
+        say(&report.summary());
+        report.counters.skip_reasons().iter().for_each(|line| say(line));
+        say(&format!("again: {}", report.again()));
     } else {
         say(&report.brief().to_string());
     }
@@ -133,7 +139,10 @@ pub fn chaos(arguments: &Chaos) -> Result<bool, String> {
             let removed = std::fs::remove_dir_all(&options.folder);
             removed.map_err(|error| format!("{}: {error}", options.folder.display()))?;
         }
-        _ => say(&format!("configurations, logs and data are in {}", options.folder.display())),
+        _ => {
+            write_history(&options.folder.join(HISTORY), &report)?;
+            say(&format!("configurations, logs, data and {HISTORY} are in {}", options.folder.display()));
+        }
     }
     no_verdict.map_or(Ok(good), Err)
 }
@@ -170,10 +179,7 @@ impl Chaos {
             warn(&format!("knobs:\n{}\nplan:\n{}\ncounters:\n{}", report.knobs, report.plan, report.counters));
         }
         report.violations.iter().for_each(|violation| warn(&violation.to_string()));
-        for kind in Fault::kinds().into_iter().filter(|kind| report.counters.skips(kind.name) > 0) {
-            let (name, count) = (kind.name, report.counters.skips(kind.name));
-            warn(&format!("skipped {name} {count} times: it had no target, or exists only in simulations"));
-        }
+        report.plan.warnings().chain(report.counters.skip_reasons()).for_each(|line| warn(&line));
         let faults = report.recorded.as_ref().map_or(0, |recorded| recorded.faults.len());
         let is_default_plan = self.plan.is_none() && self.profile.is_none() && self.seconds() > 0;
         if is_default_plan && !is_failed && faults < FAULTS_ENOUGH.min(options.plan.faults.len()) {
@@ -273,10 +279,9 @@ impl Chaos {
     }
 
     fn write(&self, options: &Options, report: &Report) -> Result<(), String> {
-        let recorded = report.recorded.as_ref().expect("such a run is recorded");
         let named = |path: &PathBuf, error: std::io::Error| format!("{}: {error}", path.display());
         if let Some(path) = &self.history {
-            write_events(path, &recorded.history).map_err(|error| named(path, error))?;
+            write_history(path, report)?;
         }
         if let Some((path, card)) = self.svg.as_ref().zip(replay::card_of_run(report)) {
             std::fs::write(path, card).map_err(|error| named(path, error))?;
@@ -316,6 +321,11 @@ impl Chaos {
         }
         words.into_iter().chain(self.servers()).fold(program_words(), |line, word| line + " " + &shell_word(&word))
     }
+}
+
+fn write_history(path: &Path, report: &Report) -> Result<(), String> {
+    let recorded = report.recorded.as_ref().expect("such a run is recorded");
+    write_events(path, &recorded.history).map_err(|error| format!("{}: {error}", path.display()))
 }
 
 /// The words with which the user has started this program.

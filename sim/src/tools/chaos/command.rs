@@ -31,11 +31,16 @@ use crate::{
 /// The time that the opening of the default profile takes.
 const OPENING: Duration = Duration::from_secs(10);
 
+/// The share of the answers that are lost after the opening. A retry bug shows only if the answer to a certain write
+/// is lost, and a slow program sends few of those within a short fault.
+const STEADY_LOSS: f64 = 0.3;
+
 /// The time in which an interrupted command may clean up.
 const GRACE: Duration = Duration::from_secs(5);
 
 /// The faults for a command, during `lasts`. Without a `profile` they open with lost answers and an outage, one after
-/// the other, so that even a short run meets each outcome of a write. The command begins under the first.
+/// the other, so that even a short run meets each outcome of a write. The command begins under the first. After
+/// them some answers are lost until the end.
 pub fn plan_for_command(knobs: &Knobs, lasts: Duration, profile: Option<&Profile>) -> Plan {
     if let Some(profile) = profile {
         return Plan::draw_for_program(knobs, lasts, profile);
@@ -45,7 +50,8 @@ pub fn plan_for_command(knobs: &Knobs, lasts: Duration, profile: Option<&Profile
     let secs = Duration::from_secs;
     let mut plan = Plan { faults, heal_at: lasts, end_at: lasts, ..drawn }
         .with(secs(0), LostAnswers { share: 0.5, lasts: secs(3) })
-        .with(secs(4), CutAll { lasts: secs(5) });
+        .with(secs(4), CutAll { lasts: secs(5) })
+        .with(OPENING, LostAnswers { share: STEADY_LOSS, lasts: lasts.saturating_sub(OPENING) });
     plan.faults.retain(|timed| timed.at < lasts);
     plan
 }
@@ -123,5 +129,24 @@ async fn wait_for_opening(cluster: &ProcessCluster, plan: &Plan) {
     let Some(name) = plan.faults.iter().find(is_opening).map(|timed| timed.fault.name()) else { return };
     while cluster.record().faults(name) + cluster.record().skips(name) == 0 {
         cluster.sleep(Duration::from_millis(1)).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_default_plan_loses_answers_in_each_second_after_its_opening() {
+        for seed in 0..20 {
+            let plan = plan_for_command(&Knobs::draw_for_program(seed), Duration::from_secs(35), None);
+            for moment in (10..35).map(Duration::from_secs) {
+                let loses = |timed: &Timed| {
+                    matches!(timed.fault, Fault::LostAnswers(_))
+                        && (timed.at..timed.at + timed.fault.lasts()).contains(&moment)
+                };
+                assert!(plan.faults.iter().any(loses), "seed {seed}, at {moment:?}");
+            }
+        }
     }
 }
