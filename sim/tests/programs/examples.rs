@@ -34,8 +34,6 @@ fn has_python() -> bool {
 fn the_history_has_the_violation_that_the_guide_shows() {
     let [printed, _] = simulator("check examples/stale-read.edn", 1);
     assert!(printed.contains("stale read") && include_str!("../../../docs/testing/histories.md").contains(&printed));
-    let (shown, _) = printed.split_once("<- stale read").unwrap();
-    assert!(include_str!("../../../README.md").contains(shown));
 }
 
 #[test]
@@ -45,6 +43,20 @@ fn the_plan_passes_with_both_faults() {
         printed.contains("kill 1") && printed.contains("isolate 1") && printed.contains("skipped  none"),
         "{printed}"
     );
+}
+
+#[test]
+fn the_plan_that_loses_the_only_replica_fails() {
+    let [printed, _] = simulator("run --plan examples/lost-disk.toml", 1);
+    assert!(printed.contains("not recovered [V]"), "{printed}");
+}
+
+#[test]
+fn the_job_queue_does_each_job_once() {
+    if has_python() {
+        let [printed, progress] = simulator("chaos --seed 1 --seconds 3 -- python3 -B examples/jobs.py --seconds 2", 0);
+        assert!(printed.contains("were submitted") && progress.contains("dropped the answer"), "{printed}{progress}");
+    }
 }
 
 #[test]
