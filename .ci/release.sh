@@ -34,8 +34,8 @@ cp cfg/matrixkv.service "$dist/$name/"
 pack
 build_simulator
 begin matrixkv-sim
-cp sim/src/tools/chaos/README.md "$dist/$name/testing-your-store.md"
-cp -r sim/src/tools/chaos/card.svg sim/tests/targets/store.{py,toml} cfg/targets cfg/profiles "$dist/$name/"
+cp docs/testing/your-store.md "$dist/$name/testing-your-store.md"
+cp -r docs/testing/card.svg sim/tests/targets/store.{py,toml} cfg/targets cfg/profiles "$dist/$name/"
 pack
 cd "$dist"
 sha256sum -- *.tar.gz *.debug >SHA256SUMS

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Other stores under the simulator's faults. Reads of a replica alone are stale, and that must be found; reads of the leader are not.
 #   tests/soak/targets.sh [SIMULATOR]
-#   WRITE=1   keeps the card of etcd as sim/src/tools/chaos/card.svg
+#   WRITE=1   keeps the card of etcd as docs/testing/card.svg
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 sim=${1:-target/release/matrixkv-sim}
@@ -26,7 +26,7 @@ ends() {
 ends etcd 0
 ends etcd-serializable 1 "<- stale read"
 grep -q ">stale read<" "$folder/card.svg"
-[ -z "${WRITE:-}" ] || cp "$folder/card.svg" sim/src/tools/chaos/card.svg
+[ -z "${WRITE:-}" ] || cp "$folder/card.svg" docs/testing/card.svg
 ends redis 0
 ends redis-replicas 1 "<- stale read"
 

@@ -60,7 +60,7 @@ fn chaos(target: &Path, folder: &Path) -> Command {
     command
 }
 
-const TUTORIAL: &str = include_str!("../../../sim/src/tools/chaos/README.md");
+const TUTORIAL: &str = include_str!("../../../docs/testing/your-store.md");
 
 /// Runs the tutorial's command that begins so, in a folder like the unpacked archive, and demands this exit status.
 /// Returns the folder; `None` if this machine has no Python.
@@ -107,6 +107,10 @@ fn a_stale_read_is_found_and_drawn() {
     let Some(folder) = follow_tutorial("STORE_BUG=stale", 1) else { return };
     let card = fs::read_to_string(folder.join("card.svg")).unwrap();
     assert!(card.contains("class=\"wrong\"") && card.contains(" under way"), "{card}");
+    let mut kept = fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap().path().join("history.jsonl"));
+    let history = kept.find(|history| history.exists()).expect("the folder of a failed run has its history");
+    let check = Command::new(env!("CARGO_BIN_EXE_matrixkv-sim")).arg("check").arg(history).output().unwrap();
+    assert_eq!(check.status.code(), Some(1), "{check:?}");
     fs::remove_dir_all(folder).unwrap();
 }
 
@@ -118,6 +122,18 @@ fn a_lost_update_is_found_and_reported_to_programs() {
     assert!(violation["kind"].is_string() && violation["piece"].to_string().contains("\"cas\""), "{result}");
     assert!(result["again"].as_str().unwrap().starts_with("./matrixkv-sim chaos --target store.toml "), "{result}");
     assert!(fs::read_to_string(folder.join("result.xml")).unwrap().contains("failures=\"1\""));
+    fs::remove_dir_all(folder).unwrap();
+}
+
+/// The program keeps its files beside the target file, where they outlast a run.
+#[test]
+fn the_keys_of_an_earlier_run_are_not_read() {
+    let folder = folder("earlier-keys");
+    let target = folder.join("target.toml");
+    fs::write(&target, client(FILES_WITHOUT_CAS) + "client.without = ['cas', 'delete']").unwrap();
+    (0..10).for_each(|key| fs::write(folder.join(format!("k{key:03}")), "\"c0-99999\"\n").unwrap());
+    let output = chaos(&target, &folder).output().unwrap();
+    assert_eq!(output.status.code(), Some(0), "{output:?}");
     fs::remove_dir_all(folder).unwrap();
 }
 

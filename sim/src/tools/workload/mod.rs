@@ -109,7 +109,7 @@ pub fn check(knobs: &Knobs) -> Result<(), String> {
     let is_known = |key: &&String| defaults.iter().any(|(_, own)| own.contains_key(*key));
     match knobs.of_workloads.keys().find(|key| !is_known(key)) {
         Some(key) => {
-            Err(format!("knobs: unknown field `{}`; docs/testing/knobs.md lists all", matrixkv::text::printable(key)))
+            Err(format!("knobs: unknown field `{}`; `explain knobs` lists all", matrixkv::text::printable(key)))
         }
         None => check_each(knobs),
     }
