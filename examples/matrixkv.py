@@ -18,6 +18,7 @@ import http.client
 import json
 import os
 import random
+import re
 import ssl
 import threading
 import time
@@ -164,7 +165,7 @@ class Client:
     ) -> None:
         if nodes is None:
             nodes = os.environ.get("MATRIXKV_NODES", "127.0.0.1:8080").split(",")
-        if isinstance(nodes, str) or not nodes or any(not node or "/" in node for node in nodes):
+        if isinstance(nodes, str) or not nodes or not all(re.fullmatch(r"[^/\s]+:\d+", node.strip()) for node in nodes):
             raise ValueError(f'the nodes must be a list such as ["node0:8080", "node1:8080"], not {nodes!r}')
         self._nodes = [node.strip() for node in nodes]
         self._timeout, self._retry_for, self._tls = timeout, retry_for, tls

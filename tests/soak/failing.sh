@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # A failing seed from end to end: the hunt finds it, shrinking leaves a handful of faults, the page shows where it went wrong,
-# and the file that is left fails with the bug and passes without. Needs a simulator with planted bugs.
+# and the file that is left fails with the bug and passes without. The manual's plan shrinks to its one fault.
+# Needs a simulator with planted bugs.
 #   tests/soak/failing.sh [SIMULATOR [BUG]]
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -8,6 +9,9 @@ sim=${1:-target/release/matrixkv-sim}
 bug=${2:-forget-vote}
 # shellcheck source=tests/support/browser.sh
 . tests/support/browser.sh
+
+"$sim" shrink --plan examples/lost-disk.toml --out "$folder/small.toml"
+[ "$(grep '^fault = ' "$folder/small.toml")" = 'fault = "empty-folder"' ] || { cat "$folder/small.toml"; exit 1; }
 
 "$sim" mutants --bug "$bug" --shrink-to "$folder"
 plan=$folder/$bug.toml
