@@ -18,9 +18,12 @@ use crate::{
 const POLL_EVERY: Duration = Duration::from_millis(300);
 /// The time for which the nodes may go on repairing without progress.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time for which a replica that lags is compared again.
+const LAG_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(super) async fn verify<E: Env>(env: &E, client: &Client<E>, delete_lost: bool) -> End {
-    match run(env, client, delete_lost).await.map(|verified| report(&verified)) {
+    let verified = async { compare_laggards(env, client, run(env, client, delete_lost).await?).await };
+    match verified.await.map(|verified| report(&verified)) {
         Ok(End::Done) => has_all_replicas(client).await.unwrap_or_else(|end| end),
         Ok(end) | Err(end) => end,
     }
@@ -51,6 +54,35 @@ async fn run<E: Env>(env: &E, client: &Client<E>, delete_lost: bool) -> Result<V
     }
     ask(client, Some(Verify { delete_lost })).await?;
     wait(env, client, |store| store.damaged == 0).await
+}
+
+/// Asks again until each shard was compared in one of the answers. In a busy cluster each answer may lack another one.
+async fn compare_laggards<E: Env>(env: &E, client: &Client<E>, mut verified: Verified) -> Result<Verified, End> {
+    let until = env.now() + LAG_TIMEOUT;
+    while let Some(earlier) = verified.replicas.as_ref().filter(|found| !found.undecided.is_empty()) {
+        if env.now() >= until {
+            break;
+        }
+        env.sleep(POLL_EVERY).await;
+        let mut again = ask(client, None).await?;
+        // A shard seems equal if the store of its laggard does not answer.
+        let has_all = again.stores.iter().all(|store| store.state == ScrubState::Done);
+        if let Some(later) = again.replicas.as_mut().filter(|_| has_all) {
+            add_earlier(later, earlier);
+            verified = again;
+        }
+    }
+    Ok(verified)
+}
+
+/// Gives the shards that `later` leaves undecided, or finds equal, the result that they had before.
+fn add_earlier(later: &mut Compared, earlier: &Compared) {
+    let shards = later.equal + later.different.len() + later.undecided.len();
+    later.undecided.retain(|shard| earlier.undecided.contains(shard));
+    later.different.extend(&earlier.different);
+    later.different.sort_unstable();
+    later.different.dedup();
+    later.equal = shards.saturating_sub(later.different.len() + later.undecided.len());
 }
 
 async fn ask<E: Env>(client: &Client<E>, order: Option<Verify>) -> Result<Verified, End> {
@@ -119,4 +151,17 @@ fn line(store: &VerifiedStore) -> String {
         line += &format!("; its replica of shard {shard} is wrong, and is replaced");
     }
     line
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_shard_is_undecided_only_if_no_answer_has_compared_it() {
+        let earlier = Compared { equal: 2, different: vec![1], undecided: vec![2, 3] };
+        let mut later = Compared { equal: 2, different: vec![], undecided: vec![1, 3, 4] };
+        add_earlier(&mut later, &earlier);
+        assert_eq!((later.equal, later.different, later.undecided), (3, vec![1], vec![3]));
+    }
 }

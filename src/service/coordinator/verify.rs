@@ -22,8 +22,9 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_EVERY: Duration = Duration::from_millis(500);
 /// Looks after the last scrub for which the stores may still repair what they have found.
 const REPAIR_POLLS: u32 = 10;
-/// Replicas under load have no index in common now and then. They are asked so often, with this pause.
-const COMPARISONS: u32 = 5;
+/// Under load a replica may lag so far that it has no index in common with the others. It is asked again for this time,
+/// with this pause, until it has reached an index at which they were asked before.
+const COMPARISON_TIME: Duration = Duration::from_secs(3);
 const COMPARISON_PAUSE: Duration = Duration::from_millis(100);
 
 /// The result of a comparison of all replicas.
@@ -36,6 +37,9 @@ pub(crate) struct Comparison {
     /// Shards with a replica that has no index in common with any other.
     pub undecided: BTreeSet<ShardId>,
 }
+
+/// The hashes of all looks at the shards that are still undecided, by index and store.
+type Hashes = BTreeMap<ShardId, BTreeMap<u64, BTreeMap<StoreId, u64>>>;
 
 /// Asks the stores about their disks.
 pub(crate) struct Verifier<E: Env> {
@@ -127,45 +131,53 @@ impl<E: Env> Verifier<E> {
     pub fn compare(&self) -> BoxFuture<'_, Comparison> {
         Box::pin(async move {
             let mut comparison = Comparison::default();
-            for _ in 0..COMPARISONS {
-                let replies = self.ask(DiskRequest::Hashes).await.into_iter().filter_map(|(_, reply)| match reply {
-                    Some(DiskReply::Hashes(replicas)) => Some(replicas),
-                    _ => None,
-                });
-                comparison.add(replies.flatten());
-                if comparison.undecided.is_empty() {
-                    break;
+            let mut earlier = Hashes::new();
+            let until = self.router.env().now() + COMPARISON_TIME;
+            loop {
+                let mut look = Vec::new();
+                for (store, reply) in self.ask(DiskRequest::Hashes).await {
+                    if let Some(DiskReply::Hashes(replicas)) = reply {
+                        look.extend(replicas.into_iter().map(|replica| (store.id, replica)));
+                    }
+                }
+                comparison.add(look, &mut earlier);
+                if comparison.undecided.is_empty() || self.router.env().now() >= until {
+                    return comparison;
                 }
                 self.router.env().sleep(COMPARISON_PAUSE).await;
             }
-            comparison
         })
     }
 }
 
 impl Comparison {
-    /// Adds one look at all replicas.
-    fn add(&mut self, replicas: impl Iterator<Item = ReplicaHashes>) {
-        let mut by_shard: BTreeMap<ShardId, Vec<BTreeMap<u64, u64>>> = BTreeMap::new();
-        for ReplicaHashes { shard, hashes } in replicas.filter(|replica| !replica.hashes.is_empty()) {
-            by_shard.entry(shard).or_default().push(hashes.into_iter().collect());
+    /// Adds one look at all replicas, which is compared with the `earlier` ones too.
+    fn add(&mut self, look: Vec<(StoreId, ReplicaHashes)>, earlier: &mut Hashes) {
+        let mut stores_by_shard: BTreeMap<ShardId, Vec<StoreId>> = BTreeMap::new();
+        for (store, ReplicaHashes { shard, hashes }) in look {
+            if !hashes.is_empty() {
+                stores_by_shard.entry(shard).or_default().push(store);
+            }
+            for (index, hash) in hashes {
+                earlier.entry(shard).or_default().entry(index).or_default().insert(store, hash);
+            }
         }
         self.undecided.clear();
-        for (shard, replicas) in by_shard {
-            let mut by_index: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
-            replicas.iter().flatten().for_each(|(index, hash)| by_index.entry(*index).or_default().push(*hash));
-            let is_compared = |own: &BTreeMap<u64, u64>| own.keys().any(|index| by_index[index].len() > 1);
-            if by_index.values().any(|hashes| hashes.iter().any(|hash| *hash != hashes[0])) {
+        for (shard, stores) in stores_by_shard {
+            let shared = || earlier[&shard].values().filter(|by_store| by_store.len() > 1);
+            let is_compared = |store: &StoreId| shared().any(|by_store| by_store.contains_key(store));
+            if shared().any(|by_store| by_store.values().min() != by_store.values().max()) {
                 self.equal.remove(&shard);
                 self.different.insert(shard);
             } else if self.different.contains(&shard) || self.equal.contains(&shard) {
                 continue;
-            } else if replicas.len() == 1 || replicas.iter().all(is_compared) {
+            } else if stores.len() == 1 || stores.iter().all(is_compared) {
                 self.equal.insert(shard);
             } else {
                 self.undecided.insert(shard);
             }
         }
+        earlier.retain(|shard, _| self.undecided.contains(shard));
     }
 }
 
@@ -173,20 +185,58 @@ impl Comparison {
 mod tests {
     use super::*;
 
+    /// Each replica is a shard, a store, and its indexes with their hashes.
+    type Look<'a> = &'a [(u64, u64, &'a [(u64, u64)])];
+
+    fn compare(looks: &[Look]) -> Comparison {
+        let (mut found, mut earlier) = (Comparison::default(), Hashes::new());
+        for look in looks {
+            let replicas = look.iter().map(|(shard, store, hashes)| {
+                (StoreId(*store), ReplicaHashes { shard: ShardId(*shard), hashes: hashes.to_vec() })
+            });
+            found.add(replicas.collect(), &mut earlier);
+        }
+        found
+    }
+
+    /// The first shard is equal, the second one differs, and the third one is undecided.
+    fn one_of_each() -> Comparison {
+        let [equal, different, undecided] = [1, 2, 3].map(|id| BTreeSet::from([ShardId(id)]));
+        Comparison { equal, different, undecided }
+    }
+
     #[test]
     fn replicas_are_compared_at_the_indexes_that_they_share() {
-        let replicas: [(u64, &[(u64, u64)]); 7] = [
-            (1, &[(33, 5), (32, 4)]),
-            (1, &[(35, 6), (32, 4)]),
-            (2, &[(33, 5), (32, 4)]),
-            (2, &[(35, 6), (32, 9)]),
-            (3, &[(33, 5)]),
-            (3, &[(33, 5)]),
-            (3, &[(7, 1)]),
+        let look: Look = &[
+            (1, 1, &[(33, 5), (32, 4)]),
+            (1, 2, &[(35, 6), (32, 4)]),
+            (2, 1, &[(33, 5), (32, 4)]),
+            (2, 2, &[(35, 6), (32, 9)]),
+            (3, 1, &[(33, 5)]),
+            (3, 2, &[(33, 5)]),
+            (3, 3, &[(7, 1)]),
         ];
-        let mut found = Comparison::default();
-        found.add(replicas.into_iter().map(|(id, own)| ReplicaHashes { shard: ShardId(id), hashes: own.to_vec() }));
-        let [equal, different, undecided] = [1, 2, 3].map(|id| BTreeSet::from([ShardId(id)]));
-        assert_eq!(found, Comparison { equal, different, undecided });
+        assert_eq!(compare(&[look]), one_of_each());
+    }
+
+    #[test]
+    fn a_replica_that_always_lags_is_compared_with_an_earlier_look_but_not_with_itself() {
+        let first: Look = &[
+            (1, 1, &[(64, 2)]),
+            (1, 2, &[(32, 1)]),
+            (2, 1, &[(64, 2)]),
+            (2, 2, &[(32, 1)]),
+            (3, 1, &[(64, 2)]),
+            (3, 2, &[(32, 1)]),
+        ];
+        let second: Look = &[
+            (1, 1, &[(96, 3)]),
+            (1, 2, &[(64, 2)]),
+            (2, 1, &[(96, 3)]),
+            (2, 2, &[(64, 9)]),
+            (3, 1, &[(64, 2)]),
+            (3, 2, &[(32, 1)]),
+        ];
+        assert_eq!(compare(&[first, second]), one_of_each());
     }
 }
