@@ -34,15 +34,19 @@ impl<E: Env> Admin<E> {
 
     /// Makes `key` the first one of a new shard. A boundary that is not pinned may be merged away.
     pub async fn split(&self, key: Bytes, pins: bool) -> Result<(), Error> {
-        let purpose = if pins { "" } else { " ahead of a load" };
-        self.audit(&format!("split at {:?}{purpose}", String::from_utf8_lossy(&key)));
-        self.execute(Op::Split { key, pins }).await.map(drop)
+        let words = format!("split at {:?}", String::from_utf8_lossy(&key));
+        let split = self.execute(Op::Split { key, pins });
+        if pins {
+            return self.audit_retried(&words, &words, split).await.map(drop);
+        }
+        self.audit_repeated(&format!("{words} ahead of a load"), "split shards ahead of a load");
+        split.await.map(drop)
     }
 
     /// Merges the shard that begins at `key` into the one before it.
     pub async fn merge(&self, key: Bytes) -> Result<(), Error> {
-        self.audit(&format!("merge at {:?}", String::from_utf8_lossy(&key)));
-        self.measured("merge", self.router.merge(key)).await
+        let words = format!("merge at {:?}", String::from_utf8_lossy(&key));
+        self.audit_retried(&words, &words, self.measured("merge", self.router.merge(key))).await
     }
 
     /// Success says that the command is decided, and begins.
@@ -53,13 +57,19 @@ impl<E: Env> Admin<E> {
         if waits {
             self.router.demand_writable()?;
         }
-        self.audit_as(&request, &in_words(request));
-        self.router.command_prophet(ProphetRequest::Admin(request)).await
+        let command = self.router.command_prophet(ProphetRequest::Admin(request));
+        // `ctl recover` gives all its stores up again if one is refused.
+        if matches!(request, AdminRequest::GiveUp(_)) {
+            self.audit_repeated(&request, &in_words(request));
+            return command.await;
+        }
+        self.audit_retried(&request, &in_words(request), command).await
     }
 
     pub async fn set(&self, key: String, value: String) -> Result<(), Error> {
-        self.audit(&format!("set {key} to {value}"));
-        self.router.command_prophet(ProphetRequest::SetSetting { key, value }).await?;
+        let words = format!("set {key} to {value}");
+        let command = self.router.command_prophet(ProphetRequest::SetSetting { key, value });
+        self.audit_retried(&words, &words, command).await?;
         // This node keeps the change for a recovery of Prophet.
         self.access.stale.notify_one();
         Ok(())
@@ -67,14 +77,16 @@ impl<E: Env> Admin<E> {
 
     /// If Prophet has lost its majority with the nodes of these names, a member that is left goes on alone.
     pub async fn recover_prophet(&self, lost: &[String], stores: Option<&[StoreId]>) -> Result<(), Error> {
-        self.audit(&format!("recover Prophet without {lost:?}"));
+        let words = format!("recover Prophet without {lost:?}");
+        self.audit_repeated(&words, &words);
         self.recovery.recover_prophet(lost, stores).await
     }
 
     /// Lets the restore `name` go on `without` some stores, or in spite of its losses.
     pub fn confirm_restore(&self, name: &str, without: &[String], accepts_loss: bool) -> Result<(), Error> {
         let loss = if accepts_loss { ", and accept its losses" } else { "" };
-        self.audit(&format!("go on with the restore {name:?} without {without:?}{loss}"));
+        let words = format!("go on with the restore {name:?} without {without:?}{loss}");
+        self.audit_repeated(&words, &words);
         match self.status.restore().wait.as_mut().filter(|wait| wait.name() == name) {
             Some(wait) => wait.confirm(without, accepts_loss).map_err(Error::invalid),
             None => Err(Error::invalid(format!("this node does not wait for a restore named {name:?}"))),
@@ -83,7 +95,8 @@ impl<E: Env> Admin<E> {
 
     /// Ends the hold of an upgrade on all nodes.
     pub fn finish_upgrade(&self) {
-        self.audit(&"finish the upgrade");
+        let words = "finish the upgrade";
+        self.audit_repeated(&words, words);
         self.status.upgrade.finish();
     }
 

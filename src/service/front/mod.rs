@@ -7,6 +7,7 @@
 //! (test `some_requests_stay_under_the_cap`).
 
 mod admin;
+mod audit;
 mod clients;
 mod cuts;
 mod exporter;

@@ -1,7 +1,6 @@
 //! Sends requests to the router, with limits and metrics.
 
 use std::{
-    fmt::Debug,
     ops::Deref,
     sync::{
         Arc, OnceLock, Weak,
@@ -33,9 +32,9 @@ use crate::{
     router::{self, Answer, Router, Scanned},
     status::NodeStatus,
     txn::Transactions,
-    types::{ClusterVersion, KeyRange, Order, brief},
+    types::{ClusterVersion, KeyRange, Order},
     watch::{Ids, Start, Subscriber, Watcher, Watches},
-    wire::{EventKind, Exported, Found, HeldView, Op, Read, ScanDetail, Write, WriteId, Written},
+    wire::{Exported, Found, HeldView, Op, Read, ScanDetail, Write, WriteId, Written},
 };
 
 /// Takes the requests of one caller.
@@ -225,21 +224,6 @@ impl<E: Env> Front<E> {
         self.for_token(self.token.as_ref())
     }
 
-    /// Logs a command that changes the cluster, and puts it on the timeline.
-    pub(super) fn audit(&self, command: &dyn Debug) {
-        let text = format!("{command:?}");
-        // Most commands are strings, whose `Debug` adds quotes and escapes as JSON does.
-        self.audit_as(command, &serde_json::from_str::<String>(&text).unwrap_or(text));
-    }
-
-    /// As [`Self::audit`], with other `words` for the timeline.
-    pub(super) fn audit_as(&self, command: &dyn Debug, words: &str) {
-        let user = if self.user().is_empty() { "a client" } else { self.user() };
-        let text = format!("{user} at {} asks to {words}", self.client_address());
-        self.metrics.telemetry.event(self.env.now(), EventKind::Command, text);
-        log::info!(user = self.caller.name(), from = self.client.address, ?command, "a command of an administrator");
-    }
-
     /// The host of the client, for logs.
     pub(crate) fn client_address(&self) -> &str {
         &self.client.address
@@ -318,10 +302,7 @@ impl<E: Env> Front<E> {
     }
 
     async fn delete_ranges(&self, ranges: &[KeyRange]) -> Result<(), Error> {
-        for KeyRange { start, end } in ranges {
-            let (user, start, end) = (self.caller.name(), brief(start), brief(end));
-            log::info!(user, from = self.client.address, start, end, "a range of keys is to be deleted");
-        }
+        ranges.iter().for_each(|range| self.audit_deletion(range));
         let subject = Subject(ranges.first().map(|range| range.start.clone().into()).unwrap_or_default(), 0);
         self.measured_on("delete_range", subject, |()| 0, self.delete_unreserved(ranges)).await
     }

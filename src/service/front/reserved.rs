@@ -73,7 +73,8 @@ impl<E: Env> Front<E> {
                 if may_write {
                     self.reserve_range().await?;
                     self.wait_for_keyspaces().await?;
-                    self.audit(&"write rows of the etcd layer");
+                    let words = "write rows of the etcd layer";
+                    self.audit_repeated(&words, words);
                 } else {
                     // Each tool begins with a read, and must find the reservation also after a recovery.
                     if self.router.read_reservation().await? {

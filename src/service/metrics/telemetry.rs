@@ -35,6 +35,9 @@ const TEXT_BYTES_MAX: usize = 300;
 const PAGE_RECORDS_MAX: usize = 4000;
 /// The wall clock has been set if it differs by more than this from its earlier readings.
 const CLOCK_STEP_MS: u64 = 1000;
+/// A request with the words of an open command repeats it, unless that was last sent longer ago than this.
+const REPEAT_WITHIN_MS: i64 = 60_000;
+const OPEN_COMMANDS_MAX: usize = 64;
 
 /// A node records so many events of a kind between two samples, and only counts further ones.
 fn burst_max(kind: EventKind) -> u64 {
@@ -69,6 +72,8 @@ struct State {
     tallies: BTreeMap<Tally, (i64, u64)>,
     /// The shards that have split off here since the last sample. Their first leader is part of the split.
     split_off: BTreeSet<ShardId>,
+    /// The commands that a tool may send again, each with the time of its last request, the latest last.
+    open_commands: VecDeque<(String, i64)>,
     /// The time since 1970 at which the monotonic clock was zero.
     epoch_ms: i64,
 }
@@ -113,6 +118,28 @@ impl Telemetry {
         if state.count(millis(at), Tally::Burst(kind)) <= burst_max(kind) {
             state.record_event(millis(at), kind, text);
         }
+    }
+
+    /// Records a command, unless it repeats one that is still open. A tool sends a command again and again until the
+    /// cluster can do it, and those requests would displace all other commands.
+    pub fn open_command(&self, at: Instant, text: &str) {
+        let mut state = self.lock();
+        let open = &mut state.open_commands;
+        open.retain(|(_, last)| millis(at) - last <= REPEAT_WITHIN_MS);
+        let earlier = open.iter().position(|(other, _)| other == text).and_then(|place| open.remove(place));
+        if open.len() == OPEN_COMMANDS_MAX {
+            open.pop_front();
+        }
+        open.push_back((text.to_owned(), millis(at)));
+        drop(state);
+        if earlier.is_none() {
+            self.event(at, EventKind::Command, text.to_owned());
+        }
+    }
+
+    /// The command is over, so the same words are a new command from now on.
+    pub fn close_command(&self, text: &str) {
+        self.lock().open_commands.retain(|(other, _)| other != text);
     }
 
     /// Records a fact that belongs on the timeline. Other facts, such as those of requests, cost no lock and no clock.
@@ -391,6 +418,19 @@ mod tests {
         let commands = third.events().into_iter().filter(|event| event.kind == EventKind::Command);
         assert_eq!(commands.map(|event| event.unix_ms).collect::<Vec<_>>(), [-13_000]);
         assert!(second.page(at(60), StoreId(2), &third.cursor()).runs.is_empty());
+    }
+
+    #[test]
+    fn a_command_is_one_event_until_it_is_closed_or_no_longer_repeated() {
+        let telemetry = node(1, at(0));
+        for second in 0..100 {
+            ["recover", "give up"].iter().for_each(|text| telemetry.open_command(at(second), text));
+        }
+        telemetry.close_command("give up");
+        ["recover", "give up"].iter().for_each(|text| telemetry.open_command(at(100), text));
+        telemetry.open_command(at(161), "recover");
+        let commands = telemetry.events().into_iter().filter(|event| event.kind == EventKind::Command);
+        assert_eq!(commands.map(|event| event.text).collect::<Vec<_>>(), ["recover", "give up", "give up", "recover"]);
     }
 
     #[test]

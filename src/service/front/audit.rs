@@ -1,0 +1,68 @@
+//! Logs the commands of administrators and the deletions of ranges, and puts them on the timeline. The log has each
+//! request, and the timeline one event for all requests of a command.
+
+use std::fmt::Debug;
+
+use super::Front;
+use crate::{
+    env::Env,
+    error::Error,
+    log,
+    types::{KeyRange, brief},
+    wire::EventKind,
+};
+
+impl<E: Env> Front<E> {
+    /// A command that is one request.
+    pub(super) fn audit(&self, command: &dyn Debug) {
+        let text = format!("{command:?}");
+        // Most commands are strings, whose `Debug` adds quotes and escapes as JSON does.
+        let words = serde_json::from_str::<String>(&text).unwrap_or(text);
+        self.metrics.telemetry.event(self.env.now(), EventKind::Command, self.asks_to(&words));
+        self.log_command(command);
+    }
+
+    /// A request that a tool sends many times for one command, also after a success. The timeline has its `words`.
+    pub(super) fn audit_repeated(&self, command: &dyn Debug, words: &str) {
+        self.metrics.telemetry.open_command(self.env.now(), &self.asks_to(words));
+        self.log_command(command);
+    }
+
+    /// Does a `request` that a tool sends again until it has a definite result. The timeline has its `words`.
+    pub(super) async fn audit_retried<T>(
+        &self,
+        command: &(dyn Debug + Sync),
+        words: &str,
+        request: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        self.audit_repeated(command, words);
+        let result = request.await;
+        if !result.as_ref().is_err_and(|error| error.is_transient() || error.is_unknown()) {
+            self.metrics.telemetry.close_command(&self.asks_to(words));
+        }
+        result
+    }
+
+    /// Any user who may write can delete a range. The event is a command, since only administrators see those.
+    pub(super) fn audit_deletion(&self, range: &KeyRange) {
+        let (start, end) = (brief(&range.start), brief(&range.end));
+        let keys = match (start.is_empty(), end.is_empty()) {
+            (true, true) => "all keys".to_owned(),
+            _ if *range == KeyRange::of_prefix(&range.start) => format!("the keys with the prefix \"{start}\""),
+            (false, true) => format!("the keys from \"{start}\" on"),
+            _ => format!("the keys from \"{start}\" to \"{end}\""),
+        };
+        self.metrics.telemetry.event(self.env.now(), EventKind::Command, self.asks_to(&format!("delete {keys}")));
+        let user = self.caller.name();
+        log::info!(user, from = self.client.address, start, end, "a range of keys is to be deleted");
+    }
+
+    fn asks_to(&self, words: &str) -> String {
+        let user = if self.user().is_empty() { "a client" } else { self.user() };
+        format!("{user} at {} asks to {words}", self.client_address())
+    }
+
+    fn log_command(&self, command: &dyn Debug) {
+        log::info!(user = self.caller.name(), from = self.client.address, ?command, "a command of an administrator");
+    }
+}
