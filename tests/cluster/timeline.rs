@@ -129,3 +129,47 @@ fn a_split_and_a_merge_are_no_elections() {
     done(&node, &["merge", "m"]);
     within("the merge is an event", || events(&node, "merge") == [format!("{name} has merged {right} into {left}")]);
 }
+
+#[test]
+fn each_deletion_of_a_range_and_each_new_command_is_an_event() {
+    let folder = Folder::new();
+    let node = single(&folder, "");
+    assert!(node.writes("jobs/1", "v"));
+    for _ in 0..2 {
+        done(&node, &["delete", "--prefix", "jobs/"]);
+        done(&node, &["config", "set", "max-replicas", "1"]);
+    }
+    let commands = events(&node, "command");
+    let words: Vec<_> = commands.iter().map(|event| event.split_once(" asks to ").unwrap().1).collect();
+    assert_eq!(words, [r#"delete the keys with the prefix "jobs/""#, "set max-replicas to 1"].repeat(2));
+}
+
+#[test]
+fn a_recovery_is_one_event_for_each_of_its_steps() {
+    let folder = Folder::new();
+    let mut nodes = three(&folder);
+    let survivor = nodes.remove(0);
+    let lost: Vec<_> = nodes.into_iter().map(|node| node.kill().host).collect();
+    done(&survivor, &["recover", &lost[0], &lost[1], "--yes"]);
+    let mut commands = events(&survivor, "command");
+    commands.retain(|event| event.contains("recover") || event.contains("give up") || event.contains("more command"));
+    assert_eq!(commands.len(), 3, "{commands:#?}");
+}
+
+#[test]
+fn the_console_gets_the_load_of_each_shard_from_all_nodes() {
+    let folder = Folder::new();
+    let nodes = three(&folder);
+    done(&nodes[0], &["split", "m"]);
+    within("both shards are known", || nodes.iter().all(|node| shard_names(node).len() == 2));
+    assert!(nodes[1].writes("z", "v"));
+    let shards = asked(&nodes[0], "/shards");
+    let right = shards["shards"].as_array().unwrap().iter().find(|shard| shard["range"]["start"] == "m").unwrap();
+    within("the shard of the key is the busiest", || {
+        (0..50).for_each(|_| assert!(nodes[1].reads("z", "v")));
+        let loads = console_event(&nodes[0], "loads");
+        let rate = |(_, rate): &(&String, &Value)| rate.as_f64().unwrap();
+        let busiest = loads.as_object().into_iter().flatten().max_by(|a, b| rate(a).total_cmp(&rate(b)));
+        busiest.is_some_and(|(shard, _)| shard.parse().ok() == right["shard-id"].as_u64())
+    });
+}

@@ -43,6 +43,17 @@ function screenFaults() {
   return [...expect("the height of the page", document.documentElement.scrollHeight, innerHeight), ...cut.map(part => `${quoted(boxOf(part))} is cut`)];
 }
 
+// Each problem is whole, and the cards have the same counts of leaders as the legend of the shards.
+function incidentFaults() {
+  const status = document.getElementById("status");
+  const led = entries => entries.map(text => /^(node\d+).*leads ([1-9]\d*)/.exec(text)?.slice(1)).filter(Boolean);
+  const cards = all("#nodes li").map(card => `${card.querySelector("span").textContent} ${card.querySelector("small")?.textContent}`);
+  return [
+    ...expect("the hidden height of the problems", status.scrollHeight - status.clientHeight, 0),
+    ...expect("the leaders on the cards", led(cards), led(texts("#leaders li"))),
+  ];
+}
+
 // The overview has a death first, although hundreds of routine events have followed it.
 function floodFaults() {
   const event = (kind, what) => ({ "at-ms": Date.now(), kind, what, nodes: ["node0"] });
@@ -55,7 +66,7 @@ function floodFaults() {
 function listFaults(printed) {
   const rows = printed.split("\n").filter(line => /^\| \d/.test(line)).map(line => line.split("|").slice(1, -1).map(cell => cell.trim()));
   const listed = all("#shards tbody tr").map(row => texts("td", row));
-  return expect("the list", listed.map(row => [row[0], row[1], row[3]]).sort(), rows.map(row => [row[0], row[1], row[3]]).sort());
+  return expect("the list", listed.map(row => [row[0], row[1], row[4]]).sort(), rows.map(row => [row[0], row[1], row[3]]).sort());
 }
 
 // Rates and percentiles of known counts: store 1 has 990 fast requests in two seconds, store 2 has 30 slow ones.
@@ -72,10 +83,13 @@ function manyShardsFaults(width) {
   const key = nth => (nth % 5000 ? `key/${String(nth).padStart(4, "0")}/<b>${"long".repeat(20)}` : "");
   const numbers = Array.from({ length: 5000 }, (_, nth) => nth);
   const replicas = nth => [0, 1, 2].map(place => ({ "store-id": 900_000 + (nth + place) % 4, role: place ? "F" : "L" }));
-  send("shards", { shards: numbers.map(nth => ({ "shard-id": 10_000 + nth, range: { start: key(nth), end: key(nth + 1) }, replicas: replicas(nth) })) });
+  const shard = nth => ({ "shard-id": 10_000 + nth, range: { start: key(nth), end: key(nth + 1) }, replicas: replicas(nth) });
+  send("shards", { shards: numbers.map(nth => (nth === 3000 ? { ...shard(nth), unserved: "no-majority" } : shard(nth))) });
+  send("loads", { 10_007: 9.5, 12_000: 1200 });
   send("sizes", Object.fromEntries(numbers.map(nth => [10_000 + nth, nth * 1024])));
   const first = () => texts("#shards tbody tr:first-child td");
   const find = text => Object.assign(document.getElementById("find"), { value: text }).dispatchEvent(new Event("input"));
+  const show = value => Object.assign(document.getElementById("trouble"), { value }).dispatchEvent(new Event("change"));
   const after = (action, what, wanted) => (action(), expect(what, first()[0], wanted));
   const click = selector => () => document.querySelector(selector).click();
   return [
@@ -85,9 +99,12 @@ function manyShardsFaults(width) {
     ...after(click("#later"), "the second page", "10015"),
     ...after(click("#keys button:last-child"), "the page of the last block", "14950"),
     ...after(() => find("key/4321/x"), "the shard of a key", "14321"),
-    ...expect("its row", first().slice(1), [`[${key(4321)}, ${key(4322)})`, "4.22 MiB", "store-900001*  store-900002  store-900003"]),
+    ...expect("its row", first().slice(1), [`[${key(4321)}, ${key(4322)})`, "4.22 MiB", "0/s", "store-900001*  store-900002  store-900003"]),
     ...after(() => find("store-900003"), "the first shard of a store", "10001"),
     ...after(() => { find(""); click("th button[value=size]")(); }, "the largest shard", "14999"),
+    ...after(click("th button[value=load]"), "the busiest shard", "12000"),
+    ...after(() => show("unavailable"), "the unavailable shard", "13000"),
+    ...expect("its count and its link", [texts("#leaders .none span"), location.hash], [["1"], "#/shards?trouble=unavailable"]),
   ];
 }
 

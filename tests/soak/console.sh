@@ -117,6 +117,9 @@ shows "#verdict" "not healthy" || fail "the console calls it healthy"
 if shows "#problems" "\`"; then fail "a problem has backticks"; fi
 within 60 "only the lost node is red" finds_none "colourFaults(text)" node2
 expect_none "the overview fits one screen" "screenFaults()"
+window 400 300
+expect_none "no problem is cut off, and all views count the same leaders" "incidentFaults()"
+window 1440 800
 within 10 "the charts say that it is not counted" shows "#legend" "node2 does not answer"
 [ -z "${PICTURE:-}" ] || driver GET "$session/screenshot" | base64 -d >"$PICTURE"
 errors=$(driver POST "$session/se/log" '{"type": "browser"}')
@@ -127,7 +130,7 @@ expect_none "a flood of moves leaves a death in sight" "floodFaults()"
 view shards
 for width in 400 1440; do
     window $width
-    expect_none "5,000 shards can be paged, searched and sorted" "manyShardsFaults($width)"
+    expect_none "5,000 shards can be paged, searched, sorted and filtered" "manyShardsFaults($width)"
 done
 view keys
 kill -STOP "${pids[0]}"

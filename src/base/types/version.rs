@@ -130,6 +130,8 @@ impl ClusterVersion {
     pub const FOLLOWER_LOOKS: ClusterVersion = ClusterVersion(17);
     /// Pipelined writes of one key share a command: `wire::TxnOp::RunSteps`.
     pub const STEPS: ClusterVersion = ClusterVersion(17);
+    /// A node tells the requests that it has taken for each shard: `wire::Request::ShardLoad`.
+    pub const SHARD_LOAD: ClusterVersion = ClusterVersion(17);
 
     /// The newest version that this build knows.
     pub const BUILD: ClusterVersion = ClusterVersion::REMNANTS;

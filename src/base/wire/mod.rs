@@ -71,7 +71,7 @@ pub use restore::{RestoreAnswer, RestoreLoss, RestorePlan, RestoreQuestion, Rest
 pub use shared::Sharing;
 pub use snapshot::{SnapshotAck, SnapshotChunk, SnapshotId, SnapshotRow, SnapshotState};
 pub use telemetry::{EventKind, LoadSample, Record, Recorded, RunId, RunInfo, TelemetryCursor, TelemetryPage};
-pub use top::{Busy, SlowRequest, SlowTries, Top};
+pub use top::{Busy, ShardLoad, SlowRequest, SlowTries, Top};
 pub use traffic::Traffic;
 pub use txn::{Effect, LockOwner, LongLock, Seen, Settlements, Take, TxnAnswer, TxnId, TxnOp};
 pub use watch::{Changed, Happened, News, Poll, Polled, Span};
@@ -284,6 +284,8 @@ pub enum Request {
     /// To a store: whether its node goes by the [`Policy`] with this stamp, or by a later one. If not, it asks Prophet
     /// at once. Since [`crate::types::ClusterVersion::USER_EDITS`].
     KnowsPolicy(u64),
+    /// To a store: the requests of its node's clients, by shard. Since [`crate::types::ClusterVersion::SHARD_LOAD`].
+    ShardLoad,
 }
 
 impl Request {
@@ -376,4 +378,6 @@ pub enum Response {
     /// To [`Request::Ping`]: the node runs, but its store has stood still for an election timeout, as on a hung disk.
     /// Since [`crate::types::ClusterVersion::STALLS`].
     Stalled,
+    /// To [`Request::ShardLoad`], with the store that answers.
+    ShardLoad(crate::types::StoreId, Box<ShardLoad>),
 }

@@ -51,6 +51,7 @@ impl Body {
                 | Request::Works(_)
                 | Request::Disk(_)
                 | Request::Top
+                | Request::ShardLoad
                 | Request::Telemetry(_)
                 | Request::Etcd(_)
                 | Request::LongLocks => true,
@@ -64,7 +65,7 @@ impl Body {
                 Response::Data(DataReply::Refused(refusal)) => refusal.routes().iter().all(route),
                 Response::Disk(DiskReply::Remnants(remnants)) => leaderless(remnants),
                 Response::Data(_) | Response::Disk(_) | Response::Top(..) | Response::Etcd(_) => true,
-                Response::Telemetry(_) | Response::KnowsPolicy(_) | Response::Stalled => true,
+                Response::Telemetry(_) | Response::KnowsPolicy(_) | Response::Stalled | Response::ShardLoad(..) => true,
                 Response::Restore(answer) => restore_answer(answer),
                 Response::Prophet(reply) => prophet_reply(reply),
                 Response::Join(JoinReply::Joined { id: given, .. }) => id(given.0),

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::types::StoreId;
+use crate::types::{ShardId, StoreId};
 
 /// The requests of clients that a node has answered lately.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -16,6 +16,15 @@ pub struct Top {
     pub busiest: [Vec<Busy>; 3],
     /// The latest first.
     pub slow: Vec<SlowRequest>,
+}
+
+/// The shards that a node's clients have used lately. Since [`crate::types::ClusterVersion::SHARD_LOAD`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShardLoad {
+    /// The time over which the requests were counted.
+    pub window: Duration,
+    /// The requests whose first key is in each shard, about.
+    pub requests: Vec<(ShardId, u64)>,
 }
 
 /// A user, an address or a key.

@@ -11,7 +11,7 @@ use crate::{
     health::{Answer, Diagnosis, Leader, MemberAnswer, RollCall},
     metrics::telemetry::Telemetry,
     router::{AddressBook, ClusterStatus, Router},
-    types::{ClusterVersion, Instant, ReplicaId, ShardRoute, StoreId},
+    types::{ClusterVersion, Instant, ReplicaId, ShardId, ShardRoute, StoreId},
     wire::{
         DiskRequest, Health, HotKey, LongLock, MemberInfo, Oversight, ProphetReply, ProphetRequest, Request, Response,
         SlowStore, StoreInfo, Top, Traffic,
@@ -148,6 +148,32 @@ impl<E: Env> HealthChecker<E> {
                 }
             });
             join_all(answers).await
+        })
+    }
+
+    /// The requests in a second to each shard, over the nodes that answer. `None` in a cluster with older builds.
+    pub fn shard_loads(&self) -> BoxFuture<'_, Option<BTreeMap<ShardId, f64>>> {
+        Box::pin(async move {
+            if !self.router.knows(ClusterVersion::SHARD_LOAD) {
+                return None;
+            }
+            let mut stores: Vec<StoreInfo> = self.router.address_book().stores.values().cloned().collect();
+            stores.retain(|info| !info.state.is_gone());
+            let answers = stores.into_iter().map(async |info| {
+                let (rpc, address) = (self.router.rpc(), &info.client_address);
+                match rpc.call(Channel::Client, address, Request::ShardLoad, self.peer_patience()).await {
+                    Ok(Response::ShardLoad(store, load)) if store == info.id => Some(load),
+                    _ => None,
+                }
+            });
+            let mut rates = BTreeMap::new();
+            for load in join_all(answers).await.into_iter().flatten() {
+                let seconds = load.window.as_secs_f64().max(1.0);
+                for (shard, requests) in load.requests {
+                    *rates.entry(shard).or_default() += requests as f64 / seconds;
+                }
+            }
+            Some(rates)
         })
     }
 

@@ -66,6 +66,7 @@ impl<E: Env> Drop for Timed<'_, E> {
             now,
             [front.user().as_bytes(), front.client_address().as_bytes(), key],
             *bytes as u64,
+            || if key.is_empty() { None } else { front.router.routes().find(key).map(|route| route.shard.id) },
         );
         if now.since(self.began) >= front.limits.slow_request {
             self.keep_as_slow(now);

@@ -11,7 +11,7 @@ use axum::{
 };
 use futures_util::{
     StreamExt,
-    future::{OptionFuture, join, join4},
+    future::{OptionFuture, join, join5},
     stream,
 };
 use serde::Serialize;
@@ -26,7 +26,7 @@ use crate::{
     },
     env::{Env, within},
     front::{Admin, Front, Viewer},
-    types::{Role, StoreId},
+    types::{Role, ShardId, StoreId},
     wire::{TelemetryCursor, Traffic},
 };
 
@@ -170,13 +170,21 @@ async fn changes<E: Env>(front: &Viewer<E>, sent: &mut Sent) -> String {
     // It has keys, which a viewer may not read.
     let admin = Admin::new(front.again()).ok();
     let top = OptionFuture::from(admin.as_ref().map(top::collect));
-    let (cluster, diagnosis, operators, top) =
-        join4(front.cluster_status(), front.checker().diagnose(), operate::known_operators(front), top).await;
+    let (cluster, diagnosis, operators, top, loads) = join5(
+        front.cluster_status(),
+        front.checker().diagnose(),
+        operate::known_operators(front),
+        top,
+        front.checker().shard_loads(),
+    )
+    .await;
     add(&mut text, sent, "stores", &Stores::new(&cluster));
     add(&mut text, sent, "consoles", &diagnosis.other_consoles(cluster.store));
     add(&mut text, sent, "shards", &Shards::of_cluster(cluster, &diagnosis));
     let sizes: BTreeMap<_, _> = diagnosis.sizes().map(|(shard, size)| (shard.0, size)).collect();
     add(&mut text, sent, "sizes", &sizes);
+    let rounded = |(shard, rate): (ShardId, f64)| (shard.0, (rate * 10.0).round() / 10.0);
+    add(&mut text, sent, "loads", &loads.map(|loads| loads.into_iter().map(rounded).collect::<BTreeMap<_, _>>()));
     add(&mut text, sent, "status", &Status::new(&diagnosis, None).expect("no node is named"));
     if let Ok(operators) = operators {
         add(&mut text, sent, "operators", &operators);

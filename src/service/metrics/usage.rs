@@ -18,8 +18,8 @@ use std::{
 use bytes::Bytes;
 
 use crate::{
-    types::Instant,
-    wire::{Busy, SlowRequest, Top},
+    types::{Instant, ShardId},
+    wire::{Busy, ShardLoad, SlowRequest, Top},
 };
 
 /// Requests count in the period in which they end, and in the next one.
@@ -73,6 +73,8 @@ struct Period {
     began: Instant,
     /// Users, addresses and keys.
     tables: [Table; 3],
+    /// Requests by shard.
+    shards: BTreeMap<ShardId, u64>,
 }
 
 #[derive(Default)]
@@ -81,6 +83,13 @@ struct Counts {
     before: Option<Period>,
     slow: VecDeque<SlowRequest>,
     slow_so_far: u64,
+}
+
+impl Counts {
+    /// The time that the periods cover.
+    fn window(&self, now: Instant) -> Duration {
+        now.since(self.before.as_ref().unwrap_or(&self.current).began)
+    }
 }
 
 /// The usage of a node.
@@ -107,14 +116,20 @@ impl Usage {
         counts
     }
 
-    /// Counts a request with its user, address and key. Empty names are left out.
+    /// Counts a request with its user, address and key. Empty names are left out. Only a request of the sample is asked
+    /// for its `shard`.
     #[inline]
-    pub fn count(&self, now: Instant, names: [&[u8]; 3], bytes: u64) {
+    pub fn count(&self, now: Instant, names: [&[u8]; 3], bytes: u64, shard: impl FnOnce() -> Option<ShardId>) {
         let number = self.seen.fetch_add(1, Relaxed);
         let stride = if bytes >= LONG_BYTES { 1 } else { (number / EXACT_REQUESTS + 1).min(STRIDE_MAX) };
         // Clients that take turns would always be missed by every second request.
         if (number.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32).is_multiple_of(stride) {
+            // This takes the router's lock, which must not wait behind that of the counts.
+            let shard = shard();
             let mut counts = self.lock_at(now);
+            if let Some(shard) = shard {
+                *counts.current.shards.entry(shard).or_default() += stride;
+            }
             let named = counts.current.tables.iter_mut().zip(names).filter(|(_, name)| !name.is_empty());
             named.for_each(|(table, name)| table.add(name, (stride, stride * bytes)));
         }
@@ -147,8 +162,16 @@ impl Usage {
             let busy = |(name, (requests, bytes))| Busy { name, requests, bytes };
             table.busiest(NAMES_REPORTED).0.into_iter().map(busy).collect()
         });
-        let window = now.since(counts.before.as_ref().unwrap_or(&counts.current).began);
-        Top { window, busiest, slow: counts.slow.iter().take(NAMES_REPORTED).cloned().collect() }
+        Top { window: counts.window(now), busiest, slow: counts.slow.iter().take(NAMES_REPORTED).cloned().collect() }
+    }
+
+    pub fn shard_load(&self, now: Instant) -> ShardLoad {
+        let counts = self.lock_at(now);
+        let mut requests = counts.current.shards.clone();
+        for (shard, more) in counts.before.iter().flat_map(|before| &before.shards) {
+            *requests.entry(*shard).or_default() += more;
+        }
+        ShardLoad { window: counts.window(now), requests: requests.into_iter().collect() }
     }
 }
 
@@ -161,15 +184,17 @@ mod tests {
         let (usage, now) = (Usage::default(), Instant::default());
         for number in 0..400_000_u32 {
             let key = if number % 4 == 0 { b"hot".to_vec() } else { number.to_be_bytes().repeat(50) };
-            usage.count(now, [b"", [b"a", b"b"][number as usize % 2], &key], 10);
+            usage.count(now, [b"", [b"a", b"b"][number as usize % 2], &key], 10, || Some(ShardId(1)));
         }
-        usage.count(now, [b"", b"c", b"long"], 1 << 30);
+        usage.count(now, [b"", b"c", b"long"], 1 << 30, || None);
         assert!(usage.lock().current.tables[2].0.len() <= NAMES_MAX);
         let [users, addresses, keys] = usage.top(now + PERIOD).busiest;
         let requests = |all: &[Busy], name: &[u8]| all.iter().find(|busy| busy.name == name).unwrap().requests;
         assert!(users.is_empty() && keys.iter().all(|key| key.name.len() <= NAME_BYTES_MAX));
         assert!(requests(&addresses, b"a").abs_diff(200_000) < 20_000);
         assert!(requests(&keys, b"hot").abs_diff(100_000) < 15_000 && requests(&keys, b"long") == 1);
+        let [(ShardId(1), of_shard)] = usage.shard_load(now + PERIOD).requests[..] else { panic!("one shard is used") };
+        assert!(of_shard.abs_diff(400_000) < 40_000);
         assert!(usage.top(now + 2 * PERIOD).busiest.iter().all(Vec::is_empty));
     }
 }

@@ -1,6 +1,6 @@
 // The console. `events` sends what has changed: `status`, `shards`, `stores`, `operators`, `timeline` and `top`, as in the
-// API, the `sizes` of the shards, and the `consoles` of the other nodes. It sends the `traffic` of all nodes and their new
-// `samples` every second or two.
+// API, the `sizes` and `loads` of the shards, and the `consoles` of the other nodes. It sends the `traffic` of all nodes
+// and their new `samples` every second or two.
 const ANSWER_WITHIN_MS = 4000;
 let silence;
 
@@ -10,8 +10,9 @@ function listen() {
     status: showStatus,
     stores: takeStores,
     consoles: answer => answer.forEach(([name, address]) => consoles.set(name, address)),
-    shards: answer => { ownStore = answer["store-id"]; shards = sortShards(answer); showShards(); },
+    shards: answer => { ownStore = answer["store-id"]; shards = sortShards(answer); showShards(); showNodes(); },
     sizes: answer => { sizes = answer; showList(); },
+    loads: answer => { loads = answer; showList(); },
     operators: showOperators,
     top: showTop,
     timeline: answer => { timeline = answer; showTimeline(); },

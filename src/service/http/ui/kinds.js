@@ -6,6 +6,8 @@ const KINDS = [
   // A transaction may do either.
   { name: "transactions", look: { class: "transactions" }, pattern: /^(txn|etcd_txn)$/ },
 ];
+// A rate needs two counts, so the second one follows the first one soon.
+const FIRST_PAUSE_MS = 1000;
 let lastKindCounts;
 
 // The requests so far, for each of KINDS.
@@ -31,7 +33,7 @@ function takeKindCounts(counts, clock) {
 }
 
 async function followKinds() {
-  for (; ; await pause(SAMPLE_MS)) {
+  for (; ; await pause(kindLines.length ? SAMPLE_MS : FIRST_PAUSE_MS)) {
     // The banner of the page says it if the node does not answer.
     const metrics = await fetched("../metrics", AbortSignal.timeout(SAMPLE_MS)).then(answer => answer.text()).catch(() => undefined);
     if (metrics !== undefined) takeKindCounts(countKinds(metrics), performance.now());

@@ -52,7 +52,7 @@ function showCard(store) {
   space.title = `${bytes(store.available)} of ${bytes(store.capacity)} are free`;
   const run = latestRun(id);
   figures.replaceChildren(...(isSilent(id) ? [] : [
-    make("small", "", `${store["shard-count"]} replicas, leads ${store["leader-count"]}`),
+    make("small", "", `${replicasOn(id)} replicas, leads ${ledBy(id)}`),
     make("small", "detail", `${bytes(store.available)} free`),
     make("small", "detail", run ? `version ${printable(run.version)}, up ${uptime(run)}` : ""),
     space,
@@ -76,7 +76,7 @@ function showChosen(store) {
     ["started", run && clockTime(run.started)],
     ["last sample", !isLive && last && clockTime(last.at)],
     ["raft address", store["raft-address"]],
-    ["replicas", isLive && `${store["shard-count"]}, leads ${store["leader-count"]}`],
+    ["replicas", isLive && `${replicasOn(id)}, leads ${ledBy(id)}`],
     ["CPU", isLive && last && `${amount(last.cpu)} % of a core`],
     ["memory", isLive && last && bytes(last.memory)],
     ["disk", isLive && `${bytes(store.available)} of ${bytes(store.capacity)} free`],

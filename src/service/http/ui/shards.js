@@ -3,6 +3,7 @@ const BLOCKS_MAX = 100;
 const ROWS_IN_PAGE = 15;
 let shards = []; // in the order of their keys
 let sizes = {}; // by the number of the shard; a shard whose leader has not answered has none
+let loads = null; // requests a second, by the number of the shard; null in a cluster with older builds
 const list = { order: "keys", page: 0 };
 
 function sortShards(answer) {
@@ -14,9 +15,17 @@ function sortShards(answer) {
 
 // A route keeps a dead node's replica, and its role, until the shard has replaced it.
 const isMissing = replica => isSilent(replica["store-id"]);
-const leaderOf = shard => shard.replicas.find(replica => replica.role === "L" && !isMissing(replica))?.["store-id"];
+const leaderOf = shard =>
+  (shard.unserved ? undefined : shard.replicas.find(replica => replica.role === "L" && !isMissing(replica))?.["store-id"]);
 const holds = (shard, key) => shard.start <= key && (!shard.end || key < shard.end);
 const sizeOf = shard => (shard.id in sizes ? bytes(sizes[shard.id]) : "unknown");
+const loadOf = shard => loads?.[shard.id] ?? 0;
+// Prophet's counts lag behind during an incident, so all views count the same list of shards.
+const ledBy = store => shards.filter(shard => leaderOf(shard) === store).length;
+const replicasOn = store => shards.filter(shard => shard.replicas.some(replica => replica["store-id"] === store)).length;
+const isUnavailable = shard => !leaderOf(shard);
+// As in `ctl status`, a shard that is unavailable does not count here again.
+const lacksReplica = shard => !isUnavailable(shard) && shard.replicas.some(replica => isMissing(replica) || replica.quarantined);
 const span = (first, last) => printable(`from ${first.range.start || "the first key"} to ${last.range.end || "the last key"}`);
 
 function describe(shard) {
@@ -51,8 +60,8 @@ function showBlocks() {
 
 // A block of several shards has a stripe for each.
 function showBlock(block, own, mayLightUp) {
-  const leaderless = own.filter(shard => !leaderOf(shard)).length;
-  const short = own.filter(shard => shard.replicas.some(isMissing)).length;
+  const leaderless = own.filter(isUnavailable).length;
+  const short = own.filter(lacksReplica).length;
   const range = span(own[0], own.at(-1));
   const stripes = leaderless ? [] : own.map(leaderOf).map((leader, nth) => `${colourOf(leader)} ${100 * nth / own.length}% ${100 * (nth + 1) / own.length}%`);
   const state = `${stripes} ${range} ${short}`;
@@ -73,10 +82,25 @@ function found(text) {
   return shards.filter(shard => `${shard.id}` === text || holds(shard, prefix) || shard.start.startsWith(prefix) || shard.replicas.some(isNamed));
 }
 
-const ORDERS = { keys: () => 0, shard: (a, b) => a.id - b.id, size: (a, b) => (sizes[b.id] ?? -1) - (sizes[a.id] ?? -1) };
+const ORDERS = {
+  keys: () => 0,
+  shard: (a, b) => a.id - b.id,
+  size: (a, b) => (sizes[b.id] ?? -1) - (sizes[a.id] ?? -1),
+  load: (a, b) => loadOf(b) - loadOf(a),
+};
+const TROUBLES = {
+  "": { name: "all", has: () => true },
+  unavailable: { name: "unavailable", has: isUnavailable },
+  short: { name: "with a missing replica", has: lacksReplica },
+};
 
 function showList() {
-  const all = found(at("find").value).sort(ORDERS[list.order]);
+  const matching = found(at("find").value);
+  for (const option of at("trouble").options) {
+    const { name, has } = TROUBLES[option.value];
+    setText(option, `${name} (${matching.filter(has).length})`);
+  }
+  const all = matching.filter(TROUBLES[at("trouble").value].has).sort(ORDERS[list.order]);
   const lastPage = Math.max(0, Math.ceil(all.length / ROWS_IN_PAGE) - 1);
   list.page = Math.min(list.page, lastPage);
   const first = list.page * ROWS_IN_PAGE;
@@ -86,21 +110,23 @@ function showList() {
   shown.forEach((shard, nth) => {
     const row = rows.children[nth] ?? rows.insertRow();
     cells(shard).forEach((text, column) => setText(row.cells[column] ?? row.insertCell(), text));
-    showReplicas(row.cells[3] ?? row.insertCell(), shard);
-    row.className = leaderOf(shard) ? "" : "none";
+    showReplicas(row.cells[4] ?? row.insertCell(), shard);
+    row.className = isUnavailable(shard) ? "none" : "";
   });
   const known = all.filter(shard => shard.id in sizes);
   const total = `${known.length < all.length ? "at least " : ""}${bytes(known.reduce((sum, shard) => sum + sizes[shard.id], 0))}`;
-  setText(at("listed"), all.length ? `${first + 1} to ${first + shown.length} of ${all.length}, which hold ${total}` : "No shard is known");
+  setText(at("listed"), all.length ? `${first + 1} to ${first + shown.length} of ${all.length}, which hold ${total}` : shards.length ? "No shard matches" : "No shard is known");
   at("earlier").disabled = list.page === 0;
   at("later").disabled = list.page === lastPage;
   for (const button of at("shards").querySelectorAll("th button")) {
-    button.parentElement.ariaSort = button.value !== list.order ? null : list.order === "size" ? "descending" : "ascending";
+    button.parentElement.ariaSort = button.value !== list.order ? null : ["size", "load"].includes(list.order) ? "descending" : "ascending";
   }
 }
 
 // Range and replicas are written as in `ctl shards`.
-const cells = shard => [`${shard.id}`, printable(`[${shard.range.start}, ${shard.range.end})`), sizeOf(shard)];
+const cells = shard => [
+  `${shard.id}`, printable(`[${shard.range.start}, ${shard.range.end})`), sizeOf(shard), loads ? `${loadOf(shard).toLocaleString("en")}/s` : "unknown",
+];
 
 function showReplicas(cell, shard) {
   const parts = shard.replicas.flatMap((replica, nth) => {
@@ -113,9 +139,13 @@ function showReplicas(cell, shard) {
 
 // The legend of the blocks.
 function showLeaders() {
-  const led = Map.groupBy(shards.filter(leaderOf), leaderOf);
-  at("leaders").replaceChildren(...[...led.keys()].sort((a, b) => byName(nameOf(a), nameOf(b))).map(store =>
-    legendEntry(nameOf(store), colourOf(store), `leads ${led.get(store).length}`)));
+  const leaders = [...new Set(shards.map(leaderOf))].filter(Boolean).sort((a, b) => byName(nameOf(a), nameOf(b)));
+  const marked = (className, name, has) => Object.assign(legendEntry(name, "", `${shards.filter(has).length}`), { className });
+  at("leaders").replaceChildren(
+    ...leaders.map(store => legendEntry(nameOf(store), colourOf(store), `leads ${ledBy(store)}`)),
+    marked("none", "unavailable", isUnavailable),
+    marked("short", "with a missing replica", lacksReplica),
+  );
 }
 
 function showShards() {
@@ -129,8 +159,9 @@ function changeList(change) {
   showList();
 }
 
-function findShards(text) {
+function findShards(text, trouble) {
   at("find").value = text;
+  at("trouble").value = Object.hasOwn(TROUBLES, trouble) ? trouble : "";
   changeList({ page: 0 });
 }
 
@@ -142,16 +173,19 @@ for (const event of ["mouseover", "focusin"]) {
 at("keys").addEventListener("click", ({ target }) => {
   if (target.tagName !== "BUTTON") return;
   at("find").value = "";
+  at("trouble").value = "";
   history.replaceState(null, "", linkTo("shards"));
   changeList({ order: "keys", page: Math.floor(target.value / ROWS_IN_PAGE) });
 });
 at("shards").tHead.addEventListener("click", ({ target }) => {
   if (target.tagName === "BUTTON") changeList({ order: target.value, page: 0 });
 });
-at("find").addEventListener("input", () => {
-  history.replaceState(null, "", linkTo("shards", { find: sortable(at("find").value) }));
-  changeList({ page: 0 });
-});
+for (const [field, event] of [["find", "input"], ["trouble", "change"]]) {
+  at(field).addEventListener(event, () => {
+    history.replaceState(null, "", linkTo("shards", { find: sortable(at("find").value), trouble: at("trouble").value }));
+    changeList({ page: 0 });
+  });
+}
 at("earlier").addEventListener("click", () => changeList({ page: list.page - 1 }));
 at("later").addEventListener("click", () => changeList({ page: list.page + 1 }));
 

@@ -15,7 +15,7 @@ function showAway(isAway) {
   const others = [...consoles.keys()].filter(name => lastStores.some(store => store.name === name && store.state !== "removed"));
   const links = others.sort(byName).flatMap((name, nth) =>
     [nth ? ", " : ": ", Object.assign(make("a", "", printable(name)), { href: `//${consoles.get(name)}/ui/` })]);
-  at("away").replaceChildren(`${location.host} has not answered since ${new Date().toLocaleTimeString()}. `
+  at("away").replaceChildren(`${location.host} has not answered since ${clockTime(Date.now())}. `
     + "The state of the cluster is unknown, and all below is old. Open the console of another node", ...links, ".");
   at("link").textContent = isAway ? "trying again …" : `live from ${location.host}`;
   document.body.classList.toggle("old", isAway);
@@ -30,7 +30,7 @@ function showStatus(status) {
   problems = status.problems;
   showNodes();
   showShards();
-  const backup = status["last-backup"] ? new Date(1000 * status["last-backup"]).toLocaleString() : "none known";
+  const backup = status["last-backup"] ? clockTime(1000 * status["last-backup"]) : "none known";
   at("figures").textContent =
     `Stores in use: ${status.stores} · shards: ${status.shards} · replicas wanted: ${status.replicas} · last backup: ${backup}`;
   at("problems").replaceChildren(...status.problems.map(problem => {

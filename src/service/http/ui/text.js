@@ -71,6 +71,13 @@ function time(ms) {
   return hours < 72 ? `${hours} h` : `${Math.round(hours / 24)} days`;
 }
 
+// The day stands only before a time that is not of today.
+function clockTime(ms) {
+  const date = new Date(ms);
+  const day = date.toDateString() === new Date().toDateString() ? "" : `${date.toLocaleDateString("en", { month: "short", day: "numeric" })}, `;
+  return day + date.toLocaleTimeString("en", { hourCycle: "h23" });
+}
+
 // `toFixed` would round 1152 bytes to 1.13 KiB, where `ctl` has 1.12 KiB.
 const HUNDREDTHS = new Intl.NumberFormat("en", { minimumFractionDigits: 2, maximumFractionDigits: 2, roundingMode: "halfEven", useGrouping: false });
 

@@ -4,13 +4,6 @@ const EVENTS_SHOWN = { "": 30, nodes: 30, events: 1000 };
 const HEALTH_KINDS = ["outage", "node", "decision"];
 let timeline = { events: [], "missing-nodes": [] };
 
-// The day stands only before a time that is not of today.
-function clockTime(ms) {
-  const date = new Date(ms);
-  const day = date.toDateString() === new Date().toDateString() ? "" : `${date.toLocaleDateString("en", { month: "short", day: "numeric" })}, `;
-  return day + date.toLocaleTimeString("en", { hourCycle: "h23" });
-}
-
 // A filter is a kind, "all", or empty for the events of health.
 const passes = (filter, { kind }) => (filter ? filter === "all" || filter === kind : HEALTH_KINDS.includes(kind));
 

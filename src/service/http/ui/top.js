@@ -11,7 +11,7 @@ function showTop(top) {
     fillRows(`top-${list}`, top[list].map(busy => [busy.name, `${busy["requests-per-second"]}`, bytes(busy["bytes-per-second"])]));
   }
   fillRows("top-slow", top["slow-requests"].map(slow => [
-    new Date(slow["began-ms"]).toLocaleTimeString(), `${slow.kind} ${slow.key}`, printable(`${slow.user} ${slow.address}`),
+    clockTime(slow["began-ms"]), `${slow.kind} ${slow.key}`, printable(`${slow.user} ${slow.address}`),
     `${slow["took-ms"]} ms, ${slow.outcome}`, printable(slow.spent),
   ]));
   const missing = top["missing-nodes"].map(printable).join(", ");

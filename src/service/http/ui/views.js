@@ -11,7 +11,7 @@ function showView() {
   showTitle();
   showNodes();
   showTimeline();
-  if (route.view === "shards") findShards(textOf(route.find ?? ""));
+  if (route.view === "shards") findShards(textOf(route.find ?? ""), route.trouble);
   if (route.view === "keys") showBrowser();
 }
 

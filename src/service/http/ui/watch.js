@@ -103,7 +103,7 @@ async function drawWatch(view) {
   for (; !view.signal.aborted; await pause(REDRAW_MS)) {
     if (!view.isStale || document.hidden) continue;
     view.isStale = false;
-    at("changes").replaceChildren(...view.changes.map(({ when, text }) => make("li", "", make("time", "", new Date(when).toLocaleTimeString()), make("span", "", text))));
+    at("changes").replaceChildren(...view.changes.map(({ when, text }) => make("li", "", make("time", "", clockTime(when)), make("span", "", text))));
     await showWatchedKeys(view).catch(error => {
       if (view.signal.aborted) return;
       setText(at("watched").caption, `These keys may be old: ${printable(error.message)}`);

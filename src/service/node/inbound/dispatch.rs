@@ -254,6 +254,7 @@ impl<E: Env> Dispatcher<E> {
             | Request::Inventory
             | Request::Traffic
             | Request::Top
+            | Request::ShardLoad
             | Request::Telemetry(_)
             | Request::KnowsIssuer(_)
             | Request::KnowsPolicy(_)
@@ -333,6 +334,9 @@ impl<E: Env> Dispatcher<E> {
             }
             (Channel::Client, Request::Top) => {
                 self.context.network.reply(&via, Body::Response { call, response: self.checkups.top() });
+            }
+            (Channel::Client, Request::ShardLoad) => {
+                self.context.network.reply(&via, Body::Response { call, response: self.checkups.shard_load() });
             }
             (Channel::Client, Request::Telemetry(cursor)) => {
                 self.context
@@ -451,6 +455,7 @@ impl<E: Env> Dispatcher<E> {
             Request::Inventory => drop(reply.send(self.inventory())),
             Request::Traffic => drop(reply.send(self.checkups.traffic())),
             Request::Top => drop(reply.send(self.checkups.top())),
+            Request::ShardLoad => drop(reply.send(self.checkups.shard_load())),
             Request::Telemetry(cursor) => drop(reply.send(sampler::page(&self.context, &cursor))),
             Request::Works(id) => drop(reply.send(Response::Works(self.transactions.works_on(id)))),
             Request::ScanCursor(cursor) => {

@@ -87,6 +87,12 @@ impl<E: Env> Checkups<E> {
         )
     }
 
+    /// The requests of this node's clients, by shard.
+    pub fn shard_load(&self) -> Response {
+        let load = self.context.metrics.usage.shard_load(self.context.env.now());
+        Response::ShardLoad(self.context.identity.get().store, Box::new(load))
+    }
+
     /// The counts of this node's requests.
     pub fn traffic(&self) -> Response {
         let identity = self.context.identity.get();
