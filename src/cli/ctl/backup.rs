@@ -12,8 +12,10 @@ use serde_json::json;
 use super::{
     End, ask, daily,
     dated::refuse_series,
-    file, reason,
-    series::{Marking, note_header},
+    file,
+    marks::Marking,
+    notes::note_header,
+    reason,
     show::json,
     storage::{Formats, MUST_WRITE_AGAIN, Storages, place},
     usage, waiting,

@@ -18,6 +18,8 @@ mod interrupt;
 mod keys;
 mod load;
 mod lock;
+mod marks;
+mod notes;
 mod operate;
 mod process_tree;
 mod ranges;

@@ -7,7 +7,6 @@
 //! - a backup that its reader has marked is not pruned (test `a_backup_is_not_pruned_while_it_is_read`).
 
 mod list;
-mod marks;
 mod member;
 mod origin;
 mod prune;
@@ -15,9 +14,9 @@ mod run;
 
 use std::{io::ErrorKind, path::Path, time::Duration};
 
-pub(super) use self::{list::list, marks::Marking, member::note_header};
+pub(super) use self::list::list;
 use self::{
-    member::{Member, VERIFIED, Verified, write_note},
+    member::{Member, Verified},
     origin::Origin,
     run::{Run, Seen, warn},
 };
@@ -25,6 +24,7 @@ use super::{
     End,
     backup::{BackupArgs, cluster_of, copy, note_completion, open},
     file,
+    notes::{VERIFIED, write_note},
     storage::{Storages, place},
     usage,
 };
@@ -137,6 +137,8 @@ async fn find_copies<E: Env>(env: &E, nodes: &[String], run: &mut Run<'_>, clust
     if let Some(origin) = Origin::of(env, nodes).await
         && let Ok(seen) = run.look()
     {
-        run.of_copies = origin.backups_of_copies(env, cluster, &seen.members).await;
+        let of_cluster = seen.members.iter().filter(|member| member.cluster() == Some(cluster));
+        let origins = of_cluster.filter_map(|member| Some((&member.name, member.verified.as_ref()?.origin.as_ref()?)));
+        run.of_copies = origin.backups_of_copies(env, cluster, &Vec::from_iter(origins)).await;
     }
 }

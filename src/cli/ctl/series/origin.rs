@@ -10,7 +10,6 @@ use std::{collections::BTreeSet, time::Duration};
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use super::member::Member;
 use crate::{
     api::{cluster::Prophet, status::Status},
     cli::ctl::ask,
@@ -51,11 +50,13 @@ impl Origin {
         Some(Origin { nodes, members: addresses(prophet), last_backup })
     }
 
-    /// The names of the `members` that a copy of this `cluster` has made.
-    pub async fn backups_of_copies<E: Env>(&self, env: &E, cluster: u64, members: &[Member]) -> BTreeSet<String> {
-        let of_cluster = members.iter().filter(|member| member.cluster() == Some(cluster));
-        let origins = of_cluster.filter_map(|member| Some((&member.name, member.verified.as_ref()?.origin.as_ref()?)));
-        let origins = Vec::from_iter(origins);
+    /// The names of the backups that a copy of this `cluster` has made. `origins` has all with its id, the oldest first.
+    pub async fn backups_of_copies<E: Env>(
+        &self,
+        env: &E,
+        cluster: u64,
+        origins: &[(&String, &Origin)],
+    ) -> BTreeSet<String> {
         let unknown = origins.iter().rev().take_while(|(_, origin)| origin.last_backup > self.last_backup);
         let mut names = BTreeSet::from_iter(unknown.map(|(name, _)| (*name).clone()));
         let elsewhere = Vec::from_iter(origins.iter().filter(|(_, origin)| !self.shares_member(&origin.members)));

@@ -5,10 +5,13 @@
 
 use std::{io, path::Path};
 
-use super::member::{BEGUN, HEADER, Member, READING, RUNNING, VERIFIED, unfinished};
+use super::member::Member;
 use crate::{
     backup::{Storage, is_made_by_backup},
-    cli::ctl::storage::Storages,
+    cli::ctl::{
+        notes::{BEGUN, HEADER, READING, RUNNING, VERIFIED, unfinished},
+        storage::Storages,
+    },
 };
 
 /// The `members` that may go if the last `keep` of `cluster` stay. The latest comes first, so that no increment outlasts

@@ -8,7 +8,7 @@ use std::{
 };
 
 use super::{
-    member::{BEGUN, Begun, Member, RUNNING, Survey, VERIFIED, Verified, write_note},
+    member::{Begun, Member, Survey, Verified},
     prune,
 };
 use crate::{
@@ -17,6 +17,7 @@ use crate::{
         ctl::{
             backup::{open, shown},
             dated::{name_for, sequence_in},
+            notes::{BEGUN, RUNNING, VERIFIED, write_note},
             storage::{NO_KEY, Storages},
         },
         out::print_line,

@@ -9,10 +9,14 @@ use std::{
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::member::{BEGUN, READING};
+use super::{
+    dated::sequence_in,
+    notes::{BEGUN, READING},
+    storage::Storages,
+    user::new_token,
+};
 use crate::{
     backup::{NewFile, Storage},
-    cli::ctl::{backup::shown, dated::sequence_in, storage::Storages, user::new_token},
     env::Lock,
     text::printable,
 };
@@ -20,7 +24,7 @@ use crate::{
 /// A storage that marks each folder of a run when it is first listed, which comes before any read. The marks end with its
 /// last clone.
 #[derive(Clone)]
-pub(in crate::cli::ctl) struct Marking {
+pub(super) struct Marking {
     storages: Storages,
     /// By their series; `None` where the mark could not be written. A chain is opened from its latest backup on, and
     /// pruning spares the bases of that one, so one mark in a series is enough.
@@ -43,7 +47,7 @@ impl Marking {
         match self.storages.hold_as_guest(&path) {
             Ok(hold) => Some(Mark { storages: self.storages.clone(), path, hold: Some(hold) }),
             Err(error) => {
-                let (folder, why) = (shown(folder), printable(&error.to_string()));
+                let (folder, why) = (printable(&folder.display().to_string()), printable(&error.to_string()));
                 eprintln!(
                     "matrixkv: warning: a run of `backup --keep` may prune {folder} while it is read, since it cannot be marked: {why}"
                 );
