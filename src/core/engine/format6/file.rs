@@ -25,7 +25,7 @@ use crate::{
             backend::{BLOCK_BYTES, SUM_BYTES, Unwritten, check},
             files::{CACHE_BYTES, beside},
             flushed::Tables,
-            mark::format_in,
+            format::format_in,
             mark::mark,
         },
         wal::{

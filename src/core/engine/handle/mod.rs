@@ -32,7 +32,8 @@ use super::{
     tree::{
         Occasion, Tree, backend,
         files::{aside, beside, folder_of, make, reattach},
-        mark::{format_in, initialise, mark},
+        format::format_in,
+        mark::{initialise, mark},
     },
     wal::{
         Wal,

@@ -13,7 +13,7 @@ use crate::{
             deferred::{Row, Run},
             files::{CACHE_BYTES, beside, reattach},
             flushed::Tables,
-            mark::format_in,
+            format::format_in,
             mark::mark,
             runs::{self, LAST_PIECE, RUNS},
         },

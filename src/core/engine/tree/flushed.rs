@@ -12,8 +12,8 @@ use crate::{
         key::Key,
         tree::{
             deferred::Deferred,
+            format::format_in,
             index::{self, Flagged, Index},
-            mark::format_in,
             table::{Definition, TreeTable},
         },
         value_log::{Glimpse, Stored, ValueLog, pointer::ValuePointer},

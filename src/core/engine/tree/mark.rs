@@ -1,16 +1,16 @@
-//! The rows in which redb's file describes itself: its format, its last batch, and the number of its starts.
+//! The rows in which redb's file describes itself: its last batch, and the number of its starts.
 
 use redb::{Database, ReadTransaction, ReadableTable as _, TableDefinition, WriteTransaction};
 
-use crate::engine::{EngineError, PLAIN_FORMAT, Table, numbers::BatchNumber, wal::journal::Mark};
+use crate::engine::{
+    EngineError, PLAIN_FORMAT, Table, numbers::BatchNumber, tree::format::put_format, wal::journal::Mark,
+};
 
 /// The mark of the last batch in the file.
 pub const MARK: TableDefinition<(), (u64, u64)> = TableDefinition::new("mark");
 
 /// The number of starts that went on in the journal.
 pub const STARTS: TableDefinition<(), u64> = TableDefinition::new("starts");
-
-const FORMAT_KEY: &[u8] = b"format";
 
 /// Gives a new file its tables, its mark and its format.
 pub fn initialise(transaction: &WriteTransaction, mark: Mark) -> Result<(), EngineError> {
@@ -19,18 +19,6 @@ pub fn initialise(transaction: &WriteTransaction, mark: Mark) -> Result<(), Engi
     }
     put_mark(transaction, mark)?;
     put_format(transaction, PLAIN_FORMAT)
-}
-
-pub fn put_format(transaction: &WriteTransaction, format: u64) -> Result<(), EngineError> {
-    let mut meta = transaction.open_table(Table::Meta.definition()).map_err(EngineError::disk)?;
-    meta.insert(FORMAT_KEY, &format.to_be_bytes()[..]).map(drop).map_err(EngineError::disk)
-}
-
-/// The format of a file; zero if it names none.
-pub fn format_in(transaction: &ReadTransaction) -> Result<u64, EngineError> {
-    let meta = transaction.open_table(Table::Meta.definition()).map_err(EngineError::disk)?;
-    let row = meta.get(FORMAT_KEY).map_err(EngineError::disk)?;
-    Ok(row.and_then(|row| row.value().try_into().ok()).map_or(0, u64::from_be_bytes))
 }
 
 pub fn put_mark(transaction: &WriteTransaction, mark: Mark) -> Result<(), EngineError> {

@@ -9,6 +9,7 @@ mod dense;
 pub mod files;
 mod flush;
 pub mod flushed;
+pub mod format;
 pub mod index;
 pub mod mark;
 pub mod read_ahead;
@@ -28,8 +29,8 @@ use self::{
     files::{aside, close, folder_of, reattach, replace},
     flush::Flush,
     flushed::Tables,
+    format::put_format,
     index::Index,
-    mark::put_format,
     retired::Retired,
     rewrite::Rewrite,
     rows::write_rows_prefetched,

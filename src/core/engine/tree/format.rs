@@ -1,0 +1,19 @@
+//! The row in which redb's file names its format.
+
+use redb::{ReadTransaction, WriteTransaction};
+
+use crate::engine::{EngineError, Table};
+
+const FORMAT_KEY: &[u8] = b"format";
+
+pub fn put_format(transaction: &WriteTransaction, format: u64) -> Result<(), EngineError> {
+    let mut meta = transaction.open_table(Table::Meta.definition()).map_err(EngineError::disk)?;
+    meta.insert(FORMAT_KEY, &format.to_be_bytes()[..]).map(drop).map_err(EngineError::disk)
+}
+
+/// The format of a file; zero if it names none.
+pub fn format_in(transaction: &ReadTransaction) -> Result<u64, EngineError> {
+    let meta = transaction.open_table(Table::Meta.definition()).map_err(EngineError::disk)?;
+    let row = meta.get(FORMAT_KEY).map_err(EngineError::disk)?;
+    Ok(row.and_then(|row| row.value().try_into().ok()).map_or(0, u64::from_be_bytes))
+}
