@@ -43,7 +43,7 @@ fn writes_slow_down_to_the_speed_of_the_flush() {
 fn a_follower_slows_down_to_the_speed_of_its_flush() {
     let [overtaken, planted] = [None, Some(Bug::OutrunFlush)].map(|bug| {
         let knobs = Knobs { seed: 62, nodes: 3, starts: vec![secs(0); 3], shards: 1, ..Knobs::usual() };
-        let knobs = Knobs { clients: 10, keys: 400, skew: 1, think_max: millis(10), value_bytes_max: 8000, ..knobs };
+        let knobs = Knobs { clients: 10, keys: 400, skew: 1, think_max: millis(10), value_bytes_max: 16_000, ..knobs };
         // The smallest journal that a reserve gives a server, and a log that needs no snapshot.
         let knobs = Knobs { journal_bytes_max: 1 << 20, compact_threshold: 100_000, ..knobs };
         let knobs = Knobs { disk_latency: (millis(1), millis(1)), ..knobs };
