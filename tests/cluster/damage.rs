@@ -114,7 +114,7 @@ fn inspect_prints_the_rows_around_damage_that_keeps_a_folder_from_opening() {
             fs::write(data.join(file), bytes).unwrap();
             String::from_utf8_lossy(&inspect(&[]).stderr).contains("--rows prints what can be read")
         };
-        assert!(markers.iter().rev().any(keeps_from_opening), "{file}");
+        assert!(markers.iter().any(keeps_from_opening), "{file}");
         let output = inspect(&["--rows"]);
         let text = String::from_utf8(output.stdout).unwrap();
         assert!(output.status.code() == Some(1) && text.contains("# damaged, so writes may be missing"), "{file}");
