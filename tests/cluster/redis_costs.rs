@@ -28,6 +28,13 @@ fn pipelined_counters_share_their_commits() {
     for expected in [":499\r\n", overflow, ":500\r\n", ":0\r\n", ":1\r\n", ":-1\r\n"] {
         assert_eq!(line.reply(), expected);
     }
+    let before = metric(&node, "matrixkv_entries_applied_total");
+    line.send(format!("INCRBY a {}\r\n{}GET a\r\n", i64::MAX, "INCR a\r\n".repeat(200)).as_bytes());
+    assert_eq!(line.reply(), overflow);
+    (501..=700).for_each(|count| assert_eq!(line.reply(), format!(":{count}\r\n")));
+    assert_eq!(line.reply(), text("700"));
+    let entries = metric(&node, "matrixkv_entries_applied_total") - before;
+    assert!(entries < 40, "the commands behind a failed one have taken {entries} entries");
     line.send(b"SET d x\r\nINCR d\r\nEXPIRE d 900\r\n");
     for expected in ["+OK\r\n", "-ERR value is not an integer or out of range\r\n", ":1\r\n"] {
         assert_eq!(line.reply(), expected);

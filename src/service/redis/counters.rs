@@ -1,6 +1,6 @@
 //! Pipelined commands on one counter, which share a commit. One after the other, each would wait for a sync of its own.
 //!
-//! Invariant: each command has the reply, the version and the event that it would have alone
+//! Invariant: each command has the reply and the event that it would have alone
 //! (test `pipelined_counters_share_their_commits`).
 
 use super::{
@@ -21,22 +21,20 @@ pub(super) fn may_share((keys, _): &OnKeys) -> bool {
 }
 
 impl<E: Env> Batch<E> {
-    /// Runs commands on one key in their order, and gives a result for each. If there are several, they [`may_share`].
+    /// Runs commands on one key in their order, and gives the results of the first ones, at least one. The others have
+    /// not happened. If there are several, they [`may_share`].
     pub async fn on_one_key(&self, commands: &[&OnKeys]) -> Vec<Result<Held, Halt>> {
-        let mut results = Vec::with_capacity(commands.len());
         if commands.len() > 1 {
             match Box::pin(self.in_one_commit(commands)).await.map_err(Halt::into_failure) {
-                Ok(done) => results.extend(done.into_iter().map(Ok)),
-                // The first command fails in its own words below, and the others may succeed.
-                Err(failure) if failure.is(Cause::Invalid) => {}
-                Err(failure) => results.extend(commands.iter().map(|_| Err(Halt::Failed(failure.clone())))),
+                Ok(done) if !done.is_empty() => return done.into_iter().map(Ok).collect(),
+                Err(failure) if !failure.is(Cause::Invalid) => {
+                    return commands.iter().map(|_| Err(Halt::Failed(failure.clone()))).collect();
+                }
+                // The first command has met a lock, or a value that it cannot change. It waits or fails alone.
+                _ => {}
             }
         }
-        // They have met a lock, or a value that one of them cannot change.
-        for command in &commands[results.len()..] {
-            results.push(self.on_keys(command).await);
-        }
-        results
+        vec![self.on_keys(commands[0]).await]
     }
 
     /// The replies of the first commands. The others have not happened.

@@ -134,9 +134,9 @@ async fn run_in_waves<E: Env>(
 ) -> io::Result<usize> {
     let starts = starts(commands, batch.front.knows(ClusterVersion::STEPS));
     let commits = commits(&starts);
-    let (mut lacks_memory, mut written) = (false, 0);
+    let (mut must_stop, mut written) = (false, 0);
     for wave in (0..).take_while(|wave| starts.contains(&Start::Wave(*wave))) {
-        if lacks_memory {
+        if must_stop {
             break;
         }
         if wave > 0 && batch.is_flush_due() {
@@ -155,15 +155,17 @@ async fn run_in_waves<E: Env>(
             running.push(async move { (places, batch.on_one_key(&own).await) });
         }
         // Reads are given up when the memory is full. Writes are awaited, since they may happen.
-        while (writes > 0 || !lacks_memory)
+        while (writes > 0 || !must_stop)
             && let Some((places, results)) = running.next().await
         {
             writes -= usize::from(!is_read(&commands[places[0]].1));
+            // The others run again with time of their own, and no later command on their key may overtake them.
+            must_stop |= results.len() < places.len();
             for (place, result) in places.iter().zip(results) {
                 match result {
                     Ok(held) => replies[*place] = Some(held),
                     Err(Halt::Failed(failure)) => replies[*place] = Some(batch.error(&failure).into()),
-                    Err(Halt::Lacks(_)) => lacks_memory = true,
+                    Err(Halt::Lacks(_)) => must_stop = true,
                 }
             }
         }
