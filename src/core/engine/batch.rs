@@ -198,10 +198,11 @@ impl Batch {
     /// As [`Self::put_head`], for a head that may stay for good.
     pub fn put_lasting_head(&mut self, key: &[u8], row: Bytes, value_bytes: usize) {
         let stored = self.stored::<Glimpse>(Table::Data, key).ok().flatten();
-        // Other replicas may have the value under another head. They can repair this one only if its pointer has all of
-        // its own head.
-        let has_short_head = stored.as_ref().is_some_and(|stored| stored.bytes() <= value_bytes + START_BYTES);
-        if has_short_head && self.view.allows_lasting_heads() && !is_same(stored, key, &row) {
+        // A snapshot brings the value under the new head. Replicas with either head can repair each other only if their
+        // pointers have all of it.
+        let is_short = |row_bytes: usize| row_bytes <= value_bytes + START_BYTES;
+        let are_short = is_short(row.len()) && stored.as_ref().is_some_and(|stored| is_short(stored.bytes()));
+        if are_short && self.view.allows_lasting_heads() && !is_same(stored, key, &row) {
             probe!(Engine, "a row gets a new head that lasts, and keeps its long value");
             self.put_head(key, row, value_bytes);
         } else {

@@ -66,8 +66,11 @@ pub fn readable_version(damaged: &DamagedValue) -> Option<u64> {
 /// A replica keeps a long value under an old head, and a snapshot brings it under the present one.
 pub fn with_other_head(view: &View, key: &[u8], hash: u64, start: &[u8]) -> Result<Option<Bytes>, EngineError> {
     let Some(row) = view.get(Table::Data, key)? else { return Ok(None) };
-    let value = &row[Row::decode_head(&row)?.1..];
-    let rebuilt =
-        Row::decode_head(start).ok().map(|(_, head_bytes)| Bytes::from([&start[..head_bytes], value].concat()));
-    Ok(rebuilt.into_iter().chain([row]).find(|row| row_hash(key, row) == hash))
+    let rebuilt = Bytes::from([head_of(start), &row[head_of(&row).len()..]].concat());
+    Ok((row_hash(key, &rebuilt) == hash).then_some(rebuilt))
+}
+
+/// The head of the row that begins with these bytes; empty if it is longer than they are.
+pub fn head_of(start: &[u8]) -> &[u8] {
+    &start[..Row::decode_head(start).map_or(0, |(_, head_bytes)| head_bytes)]
 }

@@ -20,26 +20,35 @@ use crate::{
 /// Bytes that are read apart when a piece has a bad sector.
 const BLOCK_BYTES: usize = 4096;
 
-/// A key, and the hash of its row.
-pub type ValueId = (Bytes, u64);
+/// A row that is looked for.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ValueId {
+    /// Its key.
+    pub key: Bytes,
+    /// Of key and row.
+    pub hash: u64,
+    /// Its head, if that is known. The file may have the same value under [another head](crate::engine::heads).
+    pub head: Bytes,
+}
 
 /// The values that are looked for.
 pub struct ValueSearch {
-    hashes: BTreeMap<Bytes, BTreeSet<u64>>,
+    wanted: BTreeMap<Bytes, BTreeSet<ValueId>>,
     key_lengths: BTreeSet<usize>,
+    head_of: fn(&[u8]) -> &[u8],
 }
 
 impl ValueSearch {
-    /// A search for all these values at once.
-    pub fn new(wanted: impl IntoIterator<Item = ValueId>) -> ValueSearch {
-        let mut hashes = BTreeMap::<Bytes, BTreeSet<u64>>::new();
-        for (key, hash) in wanted {
-            hashes.entry(key).or_default().insert(hash);
+    /// A search for all these values at once. `head_of` gives the head of a row.
+    pub fn new(ids: impl IntoIterator<Item = ValueId>, head_of: fn(&[u8]) -> &[u8]) -> ValueSearch {
+        let mut wanted = BTreeMap::<Bytes, BTreeSet<ValueId>>::new();
+        for id in ids {
+            wanted.entry(id.key.clone()).or_default().insert(id);
         }
-        ValueSearch { key_lengths: hashes.keys().map(Bytes::len).collect(), hashes }
+        ValueSearch { key_lengths: wanted.keys().map(Bytes::len).collect(), wanted, head_of }
     }
 
-    /// The wanted values whose records begin in `piece`, with their bytes in the file.
+    /// The wanted values whose records begin in `piece`, with the bytes in the file that follow their heads.
     pub fn find(&self, file: &dyn File, piece: Range<u64>) -> io::Result<Vec<(ValueId, Range<u64>)>> {
         let (length, longest_key) = (file.len()?, self.key_lengths.last().copied().unwrap_or(0));
         let bytes = read(file, piece.start..length.min(piece.end + (HEAD_BYTES + longest_key) as u64))?;
@@ -52,12 +61,15 @@ impl ValueSearch {
                 continue;
             }
             let key_end = at + HEAD_BYTES + number(1);
-            let wanted = bytes.get(at + HEAD_BYTES..key_end).and_then(|key| self.hashes.get_key_value(key));
+            let wanted = bytes.get(at + HEAD_BYTES..key_end).and_then(|key| self.wanted.get(key));
             let value = piece.start + key_end as u64..piece.start + (key_end + number(5)) as u64;
-            let Some((key, hashes)) = wanted.filter(|_| value.end <= length) else { continue };
-            let hash = row_hash(key, &read(file, value.clone())?);
-            if hashes.contains(&hash) {
-                found.push(((key.clone(), hash), value));
+            let Some(ids) = wanted.filter(|_| value.end <= length) else { continue };
+            let row = read(file, value.clone())?;
+            for id in ids {
+                let own_head = if id.head.is_empty() { 0 } else { (self.head_of)(&row).len() };
+                if row_hash(&id.key, &[&id.head[..], &row[own_head..]].concat()) == id.hash {
+                    found.push((id.clone(), value.start + own_head as u64..value.end));
+                }
             }
         }
         Ok(found)
@@ -77,4 +89,29 @@ fn read(file: &dyn File, range: Range<u64>) -> io::Result<Vec<u8>> {
         }
     }
     Ok(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        engine::value_log::put_record,
+        env::{Disk, MemoryDisk},
+    };
+
+    #[test]
+    fn a_value_is_found_under_another_head() {
+        let mut records = Vec::new();
+        put_record(&mut records, 0, Table::Data, b"k", b"old:value");
+        let file = MemoryDisk::default().create("/values".as_ref()).unwrap();
+        file.write_at(0, &records).unwrap();
+        let found = |head: &'static str, row: &[u8]| {
+            let id = ValueId { key: "k".into(), hash: row_hash(b"k", row), head: head.into() };
+            let found = ValueSearch::new([id], |row| &row[..4]).find(&file, 0..100).unwrap();
+            Some([head.as_bytes(), &read(&file, found.first()?.1.clone()).unwrap()].concat())
+        };
+        assert_eq!(found("", b"old:value").unwrap(), b"old:value");
+        assert_eq!(found("newer:", b"newer:value").unwrap(), b"newer:value");
+        assert_eq!(found("newer:", b"newer:other"), None);
+    }
 }

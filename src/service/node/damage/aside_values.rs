@@ -21,6 +21,7 @@ use crate::{
     env::{Disk, Env, File},
     log,
     node::data::{damaged_files::DamagedFiles, folder::STORE_FILE},
+    shard::head_of,
 };
 
 /// Values whose search is remembered.
@@ -28,7 +29,7 @@ const VALUES_MAX: usize = 65_536;
 /// Bytes that are read at once.
 const PIECE_BYTES: u64 = 1 << 20;
 
-/// A file, and the bytes of a value in it.
+/// A file, and the bytes in it that follow the head of a [`ValueId`].
 type Location = (PathBuf, Range<u64>);
 
 /// The answer to a question for a value.
@@ -80,7 +81,10 @@ impl AsideValues {
                 let disk = env.disk().clone();
                 let mut value = vec![0; (range.end - range.start) as usize];
                 let read = move || disk.open(&path)?.read_at(range.start, &mut value).map(|()| value);
-                env.disk().offload_read(read).await.map_or(Lookup::Undecided, |value| Lookup::Found(value.into()))
+                env.disk()
+                    .offload_read(read)
+                    .await
+                    .map_or(Lookup::Undecided, |value| Lookup::Found([&id.head[..], &value].concat().into()))
             }
             Some(Some(None)) => Lookup::Missing,
             Some(None) => Lookup::Undecided,
@@ -107,7 +111,7 @@ impl AsideValues {
 
     async fn search_all<E: Env>(self, env: E, paths: Vec<PathBuf>) {
         while let Some(wanted) = self.take_wanted() {
-            let found = search(env.disk(), &paths, ValueSearch::new(wanted.clone())).await;
+            let found = search(env.disk(), &paths, ValueSearch::new(wanted.clone(), head_of)).await;
             if let Err(error) = &found {
                 log::warn!(%error, "the files that were set aside cannot be searched for damaged values");
             }

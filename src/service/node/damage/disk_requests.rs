@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     buggify::buggify,
-    engine::{DamagedValue, Engine, EngineError, Table},
+    engine::{DamagedValue, Engine, EngineError, Table, ValueId},
     env::{Disk, Env},
     node::{
         context::Context,
@@ -18,6 +18,7 @@ use crate::{
         driver::mailbox::{ReplyTo, StoreMailbox},
     },
     planted,
+    shard::{head_of, with_other_head},
     store::{self, Rehearsed, StoredReplica},
     types::ShardId,
     wire::{DiskReply, DiskReport, DiskRequest, Response, Verification},
@@ -88,7 +89,8 @@ impl<E: Env> DiskRequests<E> {
     fn send_copy(self, ticket: u64, shard: ShardId, key: Bytes, hash: u64, start: Bytes) {
         self.context.env.clone().spawn("send a copy", async move {
             buggify!(E, Damage, "value-copy-late");
-            let (engine, id) = (self.context.engine.clone(), (key.clone(), hash));
+            let engine = self.context.engine.clone();
+            let id = ValueId { key: key.clone(), hash, head: Bytes::copy_from_slice(head_of(&start)) };
             // The tree comes second, since a damaged page ends the node. It waits with its refill for this very repair.
             let has_damage = self.disk_state.has_damaged_file();
             planted!(MissCopyBehindDamage, let has_damage = false);
@@ -133,7 +135,7 @@ fn find_copy(
     start: &[u8],
 ) -> Result<DiskReply, EngineError> {
     let found = engine.find_copy(key, hash).transpose();
-    let found = found.or_else(|| crate::shard::with_other_head(&engine.view(), key, hash, start).transpose());
+    let found = found.or_else(|| with_other_head(&engine.view(), key, hash, start).transpose());
     let is_also_damaged = match found.transpose() {
         Ok(Some(copy)) => return Ok(DiskReply::Copy(copy)),
         Ok(None) => false,
