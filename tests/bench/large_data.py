@@ -17,7 +17,16 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import beyond_memory
-from beyond_memory import CACHED_KEY, KEY_BYTES, ROOT, Data, Node, note, send_requests, wait_until
+from beyond_memory import (
+    CACHED_KEY,
+    KEY_BYTES,
+    ROOT,
+    Data,
+    Node,
+    note,
+    send_requests,
+    wait_until,
+)
 
 VALUE_BYTES = 240
 ROW_BYTES = KEY_BYTES + VALUE_BYTES

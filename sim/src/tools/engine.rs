@@ -316,7 +316,7 @@ impl Victim {
                     batch.put_back(&key, row.clone());
                 } else {
                     *row = [LOCK, row].concat().into();
-                    let put = if key[7] % 2 == 0 { Batch::put_head } else { Batch::put_lasting_head };
+                    let put = if key[7].is_multiple_of(2) { Batch::put_head } else { Batch::put_lasting_head };
                     put(&mut batch, &key, row.clone(), row.len() - LOCK.len());
                 }
             } else {

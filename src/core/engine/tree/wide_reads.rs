@@ -3,12 +3,12 @@
 
 use std::{collections::VecDeque, ops::Range};
 
-use crate::{engine::tree::backend::BLOCK_BYTES, probe::probe};
+use crate::probe::probe;
 
 /// The bytes of a wide read. Such reads are aligned, so that no two of them overlap.
 const WINDOW_BYTES: u64 = 128 << 10;
 /// A page counts as the neighbour of an earlier read up to this distance, since branches lie between the leaves.
-const DISTANCE_MAX: u64 = 2 * BLOCK_BYTES as u64;
+const DISTANCE_MAX: u64 = 8 << 10;
 /// Reads that are remembered. Several scans run at once, and a load may have written several ranges in turn.
 const RECENT_MAX: usize = 32;
 
