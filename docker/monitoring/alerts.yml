@@ -76,6 +76,14 @@ groups:
         annotations:
           summary: "The last backup is more than 26 hours old"
           remedy: "Look into the output of the job that runs `matrixkv ctl backup`."
+      # It ends after a day, since the backup may have been stopped for good. MatrixKVBackupOld takes over.
+      - alert: MatrixKVBackupPointOld
+        expr: time() - (max(matrixkv_last_point_timestamp_seconds) > 0) > 60 < 27 * 3600
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "The newest point of the continuous backup is more than a minute old"
+          remedy: "Look into the output of `matrixkv ctl backup --follow`."
       - alert: MatrixKVNoBackup
         expr: max(matrixkv_last_backup_timestamp_seconds) == 0
         for: 26h

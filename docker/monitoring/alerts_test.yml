@@ -69,6 +69,21 @@ tests:
             exp_annotations:
               summary: "node1:8080 has 5% of its disk left"
               remedy: "Give the disk more space, delete keys, or add a node."
+  # The points end after ten minutes.
+  - interval: 1m
+    input_series:
+      - series: 'matrixkv_last_point_timestamp_seconds{instance="node0:8080"}'
+        values: "0+60x10 600x1700"
+    alert_rule_test:
+      - { eval_time: 11m, alertname: MatrixKVBackupPointOld, exp_alerts: [] }
+      - { eval_time: 28h, alertname: MatrixKVBackupPointOld, exp_alerts: [] }
+      - eval_time: 15m
+        alertname: MatrixKVBackupPointOld
+        exp_alerts:
+          - exp_labels: { severity: warning }
+            exp_annotations:
+              summary: "The newest point of the continuous backup is more than a minute old"
+              remedy: "Look into the output of `matrixkv ctl backup --follow`."
   # Only some nodes know of a backup.
   - interval: 1m
     input_series:

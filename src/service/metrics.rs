@@ -135,6 +135,7 @@ pub struct Metrics {
     disk_available: Gauge,
     stored_bytes: Gauge,
     last_backup: Gauge,
+    last_point: Gauge,
     cluster_shards: States,
     cluster_stores: States,
     cluster_problems: Family<SeverityLabel, Gauge>,
@@ -189,6 +190,7 @@ impl Default for Metrics {
             disk_available: Gauge::default(),
             stored_bytes: Gauge::default(),
             last_backup: Gauge::default(),
+            last_point: Gauge::default(),
             cluster_shards: States::default(),
             cluster_stores: States::default(),
             cluster_problems: Family::default(),
@@ -254,6 +256,8 @@ impl Metrics {
         let backup =
             "When the last backup was completed that this node has heard of, as Prophet's leader does; else zero";
         all.register_with_unit("last_backup_timestamp", backup, seconds(), self.last_backup.clone());
+        let point = "The latest moment that a continuous backup can restore, as far as this node has heard; else zero";
+        all.register_with_unit("last_point_timestamp", point, seconds(), self.last_point.clone());
         all.register("cluster_shards", "Shards of the cluster; only on Prophet's leader", self.cluster_shards.clone());
         all.register("cluster_stores", "Stores of the cluster; only on Prophet's leader", self.cluster_stores.clone());
         let problems = "Problems that `ctl status` shows; only on Prophet's leader";
@@ -431,6 +435,11 @@ impl Metrics {
     /// The last backup was completed at this second since 1970.
     pub(crate) fn last_backup(&self, time: u64) {
         self.last_backup.set(time as i64);
+    }
+
+    /// A continuous backup can restore this second since 1970.
+    pub(crate) fn last_point(&self, time: u64) {
+        self.last_point.set(time as i64);
     }
 
     /// The store reports its disk.

@@ -101,6 +101,7 @@ const OTHER_VALUES: &[(&str, &str)] = &[
     ("limits.failed-logins-per-client-max", "1"),
     ("limits.watchers-max", "50"),
     ("limits.watch-history-bytes", r#""1MB""#),
+    ("limits.backup-history-bytes", r#""1MB""#),
     ("limits.inbox-messages-max", "64"),
     ("limits.peer-queue-bytes-max", r#""1MB""#),
     ("limits.peer-queue-messages-max", "1"),

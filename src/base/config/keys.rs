@@ -365,6 +365,9 @@ configuration! {
         /// memory for a store's last changes, from which watches resume, limited to 1/16 of memory-max; a watcher that
         /// is further behind has to read again
         watch_history_bytes: u64 = "limits.watch-history-bytes", Value(r#""16MB""#), Size(0, 16 * GB);
+        /// memory for the keys of a store's last changes while `ctl backup --follow` runs, limited to 1/32 of
+        /// memory-max; a backup that is further behind copies whole shards
+        backup_history_bytes: u64 = "limits.backup-history-bytes", Value(r#""128MB""#), Size(0, 16 * GB);
         /// messages waiting for the store's loop, and for Prophet's
         inbox_messages_max: usize = "limits.inbox-messages-max", Value("65536"), Count(16, MANY);
         /// bytes waiting to be sent to one peer on one channel

@@ -47,6 +47,11 @@ impl Limits {
         usize::try_from(self.watch_history_bytes.min(self.memory() / 16)).unwrap_or(usize::MAX)
     }
 
+    /// Bytes of the changes that a store keeps for a continuous backup.
+    pub fn backup_history_bytes_max(&self) -> usize {
+        usize::try_from(self.backup_history_bytes.min(self.memory() / 32)).unwrap_or(usize::MAX)
+    }
+
     /// Bytes of the page caches of `store.redb` and of the copy that a compaction writes.
     pub fn cache_bytes(&self) -> usize {
         usize::try_from((self.memory() / 4).max(CACHE_MIN).min(CACHE_MAX.get())).unwrap_or(usize::MAX)

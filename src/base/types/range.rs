@@ -105,6 +105,12 @@ impl KeyRange {
         rest
     }
 
+    /// The keys of all `ranges`, as ranges that ascend and do not touch.
+    #[doc(hidden)]
+    pub fn union(ranges: Vec<KeyRange>) -> Vec<KeyRange> {
+        KeyRange::all().without(KeyRange::all().without(ranges))
+    }
+
     /// The range cut at `keys` (ascending), left to right. Keys at or outside the boundaries cut nothing.
     pub fn cut(&self, keys: &[Vec<u8>]) -> Vec<KeyRange> {
         let mut ranges = vec![self.clone()];

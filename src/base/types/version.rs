@@ -132,6 +132,8 @@ impl ClusterVersion {
     pub const STEPS: ClusterVersion = ClusterVersion(17);
     /// A node tells the requests that it has taken for each shard: `wire::Request::ShardLoad`.
     pub const SHARD_LOAD: ClusterVersion = ClusterVersion(17);
+    /// Continuous backups: `wire::CutStep::Revisions` and the steps behind it, and `wire::ProphetRequest::NotePoint`.
+    pub const POINTS: ClusterVersion = ClusterVersion(17);
 
     /// The newest version that this build knows.
     pub const BUILD: ClusterVersion = ClusterVersion::REMNANTS;

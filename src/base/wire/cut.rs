@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{LockOwner, Settlements};
-use crate::types::{KeyRange, Order};
+use crate::types::{Incarnation, KeyRange, Order, StoreId};
 
 /// The name of a cut. It is random, and ends with a hash of its user's name, so every node can check the owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -77,6 +77,25 @@ pub enum CutStep {
         /// Bytes of keys and values at the most, about.
         bytes_max: u32,
     },
+    /// Name the revisions and the locked keys of the pieces, and keep the keys of all further changes. Since
+    /// [`crate::types::ClusterVersion::POINTS`], as are the next three.
+    Revisions,
+    /// Name the keys of one piece that have changed after a revision, up to the cut.
+    ChangedKeys {
+        /// Which keys.
+        range: KeyRange,
+        /// That revision.
+        after: u64,
+    },
+    /// Find the locked keys of the piece with the start of the range. The rows of the page have no content.
+    LockedKeys(KeyRange),
+    /// Read some rows of the piece with the first key. The `next` of the page is the first key that was not read.
+    Rows {
+        /// At least one, ascending.
+        keys: Vec<Bytes>,
+        /// Bytes of keys and values at the most, about.
+        bytes_max: u32,
+    },
 }
 
 impl CutStep {
@@ -106,6 +125,34 @@ pub enum CutReply {
     Over,
     /// The page needs a value that no replica can read. Since [`crate::types::ClusterVersion::CAUSES`].
     Lost(String),
+    /// To [`CutStep::Revisions`].
+    Revisions(StoreId, Incarnation, Vec<PieceRevision>),
+    /// To [`CutStep::ChangedKeys`].
+    ChangedKeys(ChangedKeys),
+}
+
+/// The state of a piece, from which a continuous backup goes on at its next cut.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PieceRevision {
+    /// Its keys.
+    pub range: KeyRange,
+    /// The revision of its shard in the view.
+    pub revision: u64,
+    /// Keys that a transaction has locked. Its commit in another shard changes them without a new revision.
+    pub locked: Vec<Bytes>,
+    /// From this key on there may be further locks, which [`CutStep::LockedKeys`] finds.
+    pub more_locks_from: Option<Bytes>,
+}
+
+/// The keys of some changes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChangedKeys {
+    /// Ascending.
+    pub keys: Vec<Bytes>,
+    /// Ranges in which any key may have changed: they were deleted, or the store has forgotten their changes.
+    pub ranges: Vec<KeyRange>,
+    /// The `after` of the next page; `None` if this page reaches the cut.
+    pub next: Option<u64>,
 }
 
 /// Rows of one piece.

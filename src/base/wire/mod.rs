@@ -47,7 +47,7 @@ pub(crate) use codec::without_version;
 pub use codec::{CodecError, VERSION, decode, encode, encode_into, encoded_bytes};
 pub use condition::{Condition, SlowCause, SlowStore};
 pub use confirm::{ConfirmStep, Confirmation};
-pub use cut::{CutId, CutPage, CutReply, CutRow, CutStep};
+pub use cut::{ChangedKeys, CutId, CutPage, CutReply, CutRow, CutStep, PieceRevision};
 pub use data::{Answer, DataReply, DataRequest, Exported, HeldView, Op, ScanDetail};
 pub use disk::{DiskReply, DiskReport, DiskRequest, Fate, Fullness, ReplicaHashes, Verification};
 pub use edit::{Edit, number};

@@ -175,6 +175,10 @@ pub enum ProphetRequest {
     /// The heartbeat of a store that has remnants, with the first [`Leaderless::MAX`] of them. Since
     /// [`ClusterVersion::REMNANTS`].
     StoreHeartbeatWithRemnants(Box<StoreHeartbeat>, Vec<Leaderless>),
+    /// A continuous backup can restore this second since 1970. Since [`ClusterVersion::POINTS`], as is the next one.
+    NotePoint(u64),
+    /// The time of the last point of a continuous backup.
+    LastPoint,
 }
 
 impl ProphetRequest {
@@ -295,7 +299,7 @@ pub enum ProphetReply {
     HotKeys(Vec<HotKey>),
     /// To [`ProphetRequest::SlowStores`].
     SlowStores(Vec<super::SlowStore>),
-    /// To [`ProphetRequest::LastBackup`]: seconds since 1970, if a backup was noted.
+    /// To [`ProphetRequest::LastBackup`] and [`ProphetRequest::LastPoint`]: seconds since 1970, if a time was noted.
     LastBackup(Option<u64>),
     /// To [`ProphetRequest::StoreHeartbeatWithRemnants`], if some of their keys are served.
     StoreWithServedKeys(StoreOrders, Vec<ServedKeys>),

@@ -58,6 +58,8 @@ impl Body {
                 Request::Cut(_, CutStep::Page { range, .. } | CutStep::ReversePage { range, .. }) => {
                     range.end.is_empty() || range.start <= range.end
                 }
+                Request::Cut(_, CutStep::ChangedKeys { range: keys, .. } | CutStep::LockedKeys(keys)) => range(keys),
+                Request::Cut(_, CutStep::Rows { keys, .. }) => !keys.is_empty(),
                 Request::Cut(..) => true,
                 Request::Poll(request) => poll(request),
             },

@@ -80,13 +80,18 @@ impl Names {
 }
 
 /// `/status`: one line if the cluster is healthy, otherwise a paragraph for each problem.
-pub(super) fn status(Status { healthy, stores, shards, replicas, problems, last_backup, .. }: Status) -> Shown {
+pub(super) fn status(status: Status, now: Duration) -> Shown {
+    let Status { healthy, stores, shards, replicas, problems, last_backup, last_point, .. } = status;
     let state = if healthy { "healthy" } else { "NOT healthy" };
     let replicas = if replicas == 0 { "unknown".into() } else { replicas.to_string() };
     let mut lines = vec![format!(
         "The cluster is {state} (stores in use: {stores}, shards: {shards}, replicas wanted: {replicas})"
     )];
     lines.extend(last_backup.map(|time| format!("The last backup was completed at {}", date(time))));
+    if let Some(time) = last_point {
+        let age = humantime::format_duration(Duration::from_secs(now.as_secs().saturating_sub(time)));
+        lines.push(format!("The newest point of the continuous backup is of {}, {age} ago", date(time)));
+    }
     for problem in problems {
         let since = problem.since_ms.map(|ms| Duration::from_secs(ms / 1000));
         let since = since.map_or_else(String::new, |since| format!(" (for {})", humantime::format_duration(since)));

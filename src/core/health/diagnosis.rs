@@ -30,6 +30,8 @@ pub struct Diagnosis {
     pub hot_keys: Vec<HotKey>,
     /// The end of the last backup in seconds since 1970, if Prophet has named one.
     pub last_backup: Option<u64>,
+    /// Likewise for the last point of a continuous backup.
+    pub last_point: Option<u64>,
     /// The rows that each store has kept of former replicas.
     pub remnants: Vec<(StoreInfo, Vec<Leaderless>)>,
 }
@@ -44,6 +46,7 @@ impl RollCall {
             long_locks: Vec::new(),
             hot_keys: Vec::new(),
             last_backup: None,
+            last_point: None,
             remnants: Vec::new(),
         }
     }

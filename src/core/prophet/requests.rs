@@ -85,6 +85,10 @@ impl Prophet {
             ProphetRequest::NoteBackup(time) => {
                 return self.propose_since(ClusterVersion::LAST_BACKUP, ticket, &Command::NoteBackup(time));
             }
+            ProphetRequest::NotePoint(time) => {
+                return self.propose_since(ClusterVersion::POINTS, ticket, &Command::NotePoint(time));
+            }
+            ProphetRequest::LastPoint => ProphetReply::LastBackup(self.meta()?.last_point()),
             ProphetRequest::LastBackup => ProphetReply::LastBackup(self.meta()?.last_backup()),
             ProphetRequest::Health => ProphetReply::Health(self.survey().expect("checked by request")),
             ProphetRequest::Oversight => ProphetReply::Oversight(Box::new(self.oversight())),

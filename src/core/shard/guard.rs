@@ -203,6 +203,26 @@ impl<'a> ShardView<'a> {
         Ok(scanned.map(|(next, _)| (bytes, next)))
     }
 
+    /// The first keys of `range` that a transaction may write, and the start of the next page. It looks at about
+    /// `rows_max` rows, and shows no value.
+    pub(crate) fn locked_keys(
+        &self,
+        range: &KeyRange,
+        rows_max: usize,
+    ) -> Result<Result<(Vec<Bytes>, Option<Bytes>), NotOwned>, EngineError> {
+        if !self.owner_of(&range.start)?.is_some_and(|machine| machine.shard().range.covers(range)) {
+            return Ok(Err(NotOwned));
+        }
+        let flagged = self.view.flagged_keys(&range.start, &range.end, rows_max)?;
+        let mut keys = Vec::new();
+        for key in flagged.keys {
+            if Head::read(self.view, &key)?.is_some_and(|head| head.row.writer().is_some()) {
+                keys.push(key.into());
+            }
+        }
+        Ok(Ok((keys, flagged.next.map(Bytes::from))))
+    }
+
     /// `rows_in` gives key, row and stored length of the rows between a start and an end, in `order`.
     fn scan_rows<I: Iterator<Item = Result<(Vec<u8>, Row, usize), EngineError>>>(
         &self,

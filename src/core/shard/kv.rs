@@ -221,7 +221,7 @@ impl KvMachine {
     }
 
     /// Takes out the changes of values since the last call, for watches.
-    pub(crate) fn take_news(&mut self) -> impl ExactSizeIterator<Item = Changed> {
+    pub(crate) fn take_news(&mut self) -> std::vec::Drain<'_, Changed> {
         self.news.drain(..)
     }
 

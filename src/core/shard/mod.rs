@@ -39,7 +39,7 @@ mod writes;
 pub(crate) use boundary::legal_boundary;
 pub use command::{Command, Proposal, Reply, Transacted};
 pub use damage::{head_of, readable_version, with_other_head};
-pub(crate) use guard::{Current, OVERDUE_MILLIS, Pinned, Since};
+pub(crate) use guard::{Current, Guarded, OVERDUE_MILLIS, Pinned, Since};
 pub use guard::{NotOwned, ShardView};
 pub(crate) use head::Head;
 pub use kv::{Event, KvMachine, Preparation};

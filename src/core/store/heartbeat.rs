@@ -65,6 +65,7 @@ impl Store {
         self.features.activity.report(self.shard_heartbeat_interval(), self.cluster_version, &mut context!(self));
         let sources = Sources::new(&self.replicas, &self.features.histories, self.tokens.last());
         self.features.polls.tick(now, &sources, &mut self.out);
+        self.features.histories.tick(now);
         self.tick_ttls();
         self.features.locks.tick(&mut context!(self));
         if let Some(cut) = self.features.cuts.late_pause(now) {

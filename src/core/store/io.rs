@@ -408,6 +408,8 @@ pub struct StoreConfig {
     pub membership_check: Duration,
     /// Bytes of the changes that are kept for watches.
     pub history_bytes_max: usize,
+    /// The same for a continuous backup.
+    pub backup_history_bytes_max: usize,
 }
 
 impl StoreConfig {
@@ -430,6 +432,7 @@ impl StoreConfig {
             snapshot_chunks_max: config.snapshot.max_concurrency_snap_chunks as u32,
             membership_check: config.replication.shard_state_check_duration,
             history_bytes_max: config.limits.history_bytes_max(),
+            backup_history_bytes_max: config.limits.backup_history_bytes_max(),
         }
     }
 }

@@ -328,7 +328,7 @@ impl Store {
                     if news.len() > 0 {
                         self.copying.note_client(self.now);
                     }
-                    self.features.histories.record(shard, news, self.config.history_bytes_max);
+                    self.features.histories.record(shard, news, &self.config);
                 }
                 if has_claim {
                     self.features.absorptions.note_claim(shard);

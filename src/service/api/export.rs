@@ -96,4 +96,104 @@ pub struct ExportedUser {
 pub enum BackupCommand {
     /// A backup has just been completed.
     Done {},
+    /// A continuous backup has made a point that can be restored.
+    #[serde(rename_all = "kebab-case")]
+    Point {
+        /// The milliseconds since its cut.
+        age_ms: u64,
+    },
+}
+
+/// A question about a whole cut.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct RevisionsRequest {
+    /// A cut of `POST /cuts`.
+    pub cut: String,
+}
+
+/// The state of all shards in a cut, from which a continuous backup goes on at its next cut.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case")]
+pub struct Revisions {
+    /// The number of the cluster.
+    pub cluster_id: u64,
+    /// The stores that have the cut. A store gets a new name at each start. The revisions of two cuts can be compared only
+    /// if these share a name, since copies of the data folders repeat revisions.
+    pub stores: Vec<String>,
+    /// All shards, ascending. Each ends where the next one begins.
+    pub shards: Vec<ShardRevision>,
+    /// Empty.
+    pub error: String,
+}
+
+/// A shard in a cut. Its keys are escaped as in the files of a backup.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct ShardRevision {
+    /// Its first key.
+    pub start: String,
+    /// Its revision.
+    pub revision: u64,
+    /// The keys that transactions have locked, and may change without a new revision. It is missing if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub locked: Vec<String>,
+}
+
+/// A range of keys, escaped as in the files of a backup.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct EscapedRange {
+    /// Its first key.
+    pub start: String,
+    /// The first key beyond it; empty for the end of all keys.
+    pub end: String,
+}
+
+/// A question for the keys that have changed before a cut.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct ChangesRequest {
+    /// A cut of `POST /cuts`.
+    pub cut: String,
+    /// Keys of one shard of the cut.
+    pub range: EscapedRange,
+    /// The revision that these keys had in an earlier cut, or the `next` of the page before.
+    pub after: u64,
+}
+
+/// A page of changed keys.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct ChangesPage {
+    /// The keys, escaped as in the files of a backup.
+    pub keys: Vec<String>,
+    /// Ranges in which any key may have changed: they were deleted, or the store has forgotten their changes.
+    pub ranges: Vec<EscapedRange>,
+    /// The `after` of the next page; null if this page reaches the cut.
+    pub next: Option<u64>,
+    /// Empty.
+    pub error: String,
+}
+
+/// A question for some rows of a cut. It has either `keys` or `range`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct RowsRequest {
+    /// A cut of `POST /cuts`.
+    pub cut: String,
+    /// Ascending keys, escaped as in the files of a backup. Those before `next` that the page lacks are missing.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub keys: Vec<String>,
+    /// All keys of this range.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub range: Option<EscapedRange>,
+    /// About so many bytes of keys and values in the page; 1 MB by default, and at most.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bytes: Option<u32>,
 }

@@ -38,6 +38,9 @@ pub struct Status {
     /// The second since 1970 at which the last backup was completed. It is missing if Prophet names none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_backup: Option<u64>,
+    /// The latest second since 1970 that a continuous backup can restore. It is missing if Prophet names none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_point: Option<u64>,
     /// The answer to the parameter `can-stop`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub can_stop: Option<CanStop>,

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use futures_util::future::{BoxFuture, join_all, join4, join5};
+use futures_util::future::{BoxFuture, join, join_all, join4, join5};
 
 use super::verify::Verifier;
 use crate::{
@@ -45,11 +45,14 @@ impl<E: Env> HealthChecker<E> {
             let has_prophet = overseen.is_ok();
             let call = self.call_all(overseen.map(|(oversight, _)| oversight));
             let verifier = Verifier::new(self.router.clone());
-            let (call, long_locks, hot_keys, last_backup, remnants) = join5(
+            let (call, long_locks, hot_keys, (last_backup, last_point), remnants) = join5(
                 call,
                 self.long_locks(),
                 self.hot_keys(has_prophet),
-                self.last_backup(has_prophet),
+                join(
+                    self.time_of(has_prophet, ClusterVersion::LAST_BACKUP, ProphetRequest::LastBackup),
+                    self.time_of(has_prophet, ClusterVersion::POINTS, ProphetRequest::LastPoint),
+                ),
                 verifier.remnants(),
             )
             .await;
@@ -57,6 +60,7 @@ impl<E: Env> HealthChecker<E> {
             diagnosis.remnants = remnants;
             diagnosis.hot_keys = hot_keys;
             diagnosis.last_backup = last_backup;
+            diagnosis.last_point = last_point;
             diagnosis.add_long_locks(long_locks);
             self.look_again(&mut diagnosis, began, |_| true).await;
             by_heartbeats.into_iter().for_each(|health| diagnosis.add_heartbeats(health));
@@ -264,8 +268,9 @@ impl<E: Env> HealthChecker<E> {
         }
     }
 
-    async fn last_backup(&self, has_prophet: bool) -> Option<u64> {
-        match self.ask_for_part(has_prophet, ClusterVersion::LAST_BACKUP, ProphetRequest::LastBackup).await {
+    /// The time of the last backup, or of its last point.
+    async fn time_of(&self, has_prophet: bool, version: ClusterVersion, request: ProphetRequest) -> Option<u64> {
+        match self.ask_for_part(has_prophet, version, request).await {
             Some(ProphetReply::LastBackup(time)) => time,
             _ => None,
         }

@@ -1,6 +1,7 @@
 //! Scans and exports of one moment across shards.
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 
 use super::{Front, subject::Subject};
 use crate::{
@@ -145,21 +146,21 @@ impl<E: Env> Front<E> {
     /// A page of the shard that had `from` in the cut, with TTLs. Its `next` names no view.
     pub(super) async fn export_in(&self, cut: CutId, from: Bytes, bytes_max: u32) -> Result<Exported, Error> {
         let range = KeyRange { start: from.to_vec(), end: Vec::new() };
-        let CutPage { rows: found, next, end } = self
-            .measured_on(
-                "export",
-                Subject::default(),
-                encoded_bytes,
-                self.cuts.page(cut, range, Order::Ascending, u32::MAX, bytes_max),
-            )
-            .await?;
+        let mut page = self.export_of(self.cuts.page(cut, range, Order::Ascending, u32::MAX, bytes_max)).await?;
+        page.next.take_if(|(next, _)| *next == page.end);
+        self.exported(page).await
+    }
+
+    /// The page that `reading` gives, as an export. It may have rows of the etcd layer.
+    pub(super) async fn export_of(&self, reading: BoxFuture<'_, Result<CutPage, Error>>) -> Result<Exported, Error> {
+        let CutPage { rows: found, next, end } =
+            self.measured_on("export", Subject::default(), encoded_bytes, reading).await?;
         let (mut rows, mut ttls) = (Vec::new(), Vec::new());
         for CutRow { key, content, .. } in found {
             let Some((value, millis_left)) = content else { continue };
             ttls.extend(millis_left.map(|millis| (rows.len(), millis)));
             rows.push((key, value));
         }
-        let next = next.filter(|next| *next != end).map(|next| (next, NO_VIEW));
-        self.exported(Exported { rows, end, next, ttls: Some(ttls) }).await
+        Ok(Exported { rows, end, next: next.map(|next| (next, NO_VIEW)), ttls: Some(ttls) })
     }
 }

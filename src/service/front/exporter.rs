@@ -7,10 +7,11 @@ use bytes::Bytes;
 use super::Front;
 use crate::{
     config::ClusterSettings,
+    coordinator::cut::CutRevisions,
     env::{Env, within},
     error::{Cause, Error},
-    types::{ClusterVersion, User},
-    wire::{CutId, Exported, HeldView, ProphetRequest},
+    types::{ClusterVersion, KeyRange, Order, User},
+    wire::{ChangedKeys, CutId, Exported, HeldView, ProphetRequest},
 };
 
 /// The time for Prophet's answers, after which a node exports the users and settings that it heard last.
@@ -59,6 +60,26 @@ impl<E: Env> Exporter<E> {
         }
     }
 
+    /// The revisions and the locked keys of all shards in a cut.
+    pub async fn revisions(&self, cut: CutId) -> Result<CutRevisions, Error> {
+        self.cuts.revisions(cut).await
+    }
+
+    /// The first keys of `range`, which lies in one shard of the cut, that have changed `after` that revision.
+    pub async fn changed_keys(&self, cut: CutId, range: KeyRange, after: u64) -> Result<ChangedKeys, Error> {
+        self.cuts.changed_keys(cut, range, after).await
+    }
+
+    /// The first rows of these ascending `keys` in a cut.
+    pub async fn export_keys(&self, cut: CutId, keys: Vec<Bytes>, bytes_max: u32) -> Result<Exported, Error> {
+        self.export_of(Box::pin(self.cuts.rows(cut, keys, bytes_max))).await
+    }
+
+    /// The first rows of `range` in a cut.
+    pub async fn export_range(&self, cut: CutId, range: KeyRange, bytes_max: u32) -> Result<Exported, Error> {
+        self.export_of(self.cuts.page(cut, range, Order::Ascending, u32::MAX, bytes_max)).await
+    }
+
     /// It needs no Prophet, since a backup matters most when a part of the cluster is lost.
     pub async fn metadata(&self) -> Result<ClusterMetadata, Error> {
         let asking = async { (self.router.users().await, self.router.settings().await) };
@@ -83,6 +104,16 @@ impl<E: Env> Exporter<E> {
         self.router.command_prophet(ProphetRequest::NoteBackup(time)).await?;
         // Prophet's leader shows it only after its next survey.
         self.metrics.last_backup(time);
+        Ok(())
+    }
+
+    /// Notes that a continuous backup can restore the moment of `age` ago. The audit log would get a line every five
+    /// seconds, so it has only the cuts.
+    pub async fn note_point(&self, age: Duration) -> Result<(), Error> {
+        self.router.demand_version(ClusterVersion::POINTS)?;
+        let time = self.env.unix_time().saturating_sub(age).as_secs();
+        self.router.command_prophet(ProphetRequest::NotePoint(time)).await?;
+        self.metrics.last_point(time);
         Ok(())
     }
 }

@@ -14,7 +14,7 @@ use super::{
     authorized::{Authorized, authorize, unauthorized},
     batch, console, cuts,
     event_source::{self, EventSource},
-    export, json_keys, kv, monitor, operate, parse, ranges, recovery,
+    export, export_changes, json_keys, kv, monitor, operate, parse, ranges, recovery,
     request::unknown,
     restored,
     routing::{as_get, is_served, routes, unknown_path, wrong_method},
@@ -149,6 +149,9 @@ fn other_paths<E: Env>(front: Front<E>) -> App {
         "/cuts": POST cuts::begin::<E>, DELETE cuts::end::<E>;
         "/export": GET export::export::<E>, POST export::export_from_body::<E>;
         "/export/metadata": GET export::metadata::<E>;
+        "/export/revisions": POST export_changes::revisions::<E>;
+        "/export/changes": POST export_changes::changes::<E>;
+        "/export/rows": POST export_changes::rows::<E>;
         "/backups": POST export::note_backup::<E>;
         "/import": POST kv::import::<E>;
         "/split": POST operate::split::<E>;

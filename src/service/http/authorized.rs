@@ -137,6 +137,7 @@ fn need(method: &Method, path: &str) -> Option<Need> {
         "/watch" | "/delete-range" | "/batch" => Role::Client,
         path if path.starts_with(KEY_PATH) => Role::Client,
         "/export" | "/export/metadata" | "/backups" => return Some(Need::Backups),
+        "/export/revisions" | "/export/changes" | "/export/rows" => return Some(Need::Backups),
         "/split" | "/presplit" | "/merge" | "/users" | "/top" => Role::Admin,
         _ if is_read(method) => Role::Viewer,
         _ => Role::Admin,

@@ -82,7 +82,25 @@ pub(super) async fn read_json<E: Env, T: DeserializeOwned>(
     body: Body,
     mistake: &str,
 ) -> Result<T, ApiError> {
-    let max = front.limits.body_bytes_max.min(COMMAND_BYTES_MAX);
+    json_of_at_most(front, body, front.limits.body_bytes_max.min(COMMAND_BYTES_MAX), mistake).await
+}
+
+/// As [`read_json`], for a body with escaped keys. These must fit, however low the limit for the bodies of clients is.
+pub(super) async fn read_long_json<E: Env, T: DeserializeOwned>(
+    front: &Front<E>,
+    body: Body,
+    mistake: &str,
+) -> Result<T, ApiError> {
+    // A range has two keys, and a byte of them may take five.
+    json_of_at_most(front, body, COMMAND_BYTES_MAX + 10 * front.limits.key_bytes_max, mistake).await
+}
+
+async fn json_of_at_most<E: Env, T: DeserializeOwned>(
+    front: &Front<E>,
+    body: Body,
+    max: usize,
+    mistake: &str,
+) -> Result<T, ApiError> {
     let too_long = || ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "", format!("the body is larger than {max} bytes"));
     let body = read_at_most(front, body, max, too_long).await?;
     let text = body.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&body);

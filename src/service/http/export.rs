@@ -1,5 +1,7 @@
 //! Exports, for backups: the rows of a shard as text, page by page, and the users and settings of the cluster.
 
+use std::time::Duration;
+
 use axum::{
     body::Body,
     http::{StatusCode, Uri},
@@ -18,13 +20,13 @@ use super::{
 };
 use crate::{
     api::{
-        export::{BackupCommand, ExportedMetadata},
+        export::{BackupCommand, EscapedRange, ExportedMetadata},
         users,
     },
     budget::Full,
     env::Env,
     front::{Exporter, Front},
-    types::{ClusterVersion, Incarnation, StoreId, User},
+    types::{ClusterVersion, Incarnation, KeyRange, StoreId, User},
     wire::{CutId, Exported, HeldView},
 };
 
@@ -32,6 +34,20 @@ pub use crate::api::export::{ExportedUser, Metadata, Next, Page};
 
 /// Bytes of keys and values in a page, about.
 pub const BYTES_MAX: u32 = crate::budget::PAGE_BYTES_MAX;
+
+impl From<&KeyRange> for EscapedRange {
+    fn from(range: &KeyRange) -> EscapedRange {
+        EscapedRange { start: escape(&range.start), end: escape(&range.end) }
+    }
+}
+
+impl EscapedRange {
+    /// `None` if it has an unknown escape, or no key.
+    pub(crate) fn unescaped(&self) -> Option<KeyRange> {
+        let range = KeyRange { start: unescape(&self.start)?, end: unescape(&self.end)? };
+        range.contains(&range.start).then_some(range)
+    }
+}
 
 impl From<&User> for ExportedUser {
     fn from(user: &User) -> ExportedUser {
@@ -102,7 +118,7 @@ async fn page<E: Env>(front: &Exporter<E>, asked: Result<Asked, ApiError>) -> Re
     write_page(front, page, cut.is_some()).unwrap_or_else(|full| plain_error(&ApiError::of("", full)))
 }
 
-fn write_page<E: Env>(front: &Front<E>, mut page: Exported, is_of_cut: bool) -> Result<Response, Full> {
+pub(super) fn write_page<E: Env>(front: &Front<E>, mut page: Exported, is_of_cut: bool) -> Result<Response, Full> {
     const START: &str = r#"{"rows":""#;
     let mut json = Escaped::new(front);
     json.raw(START);
@@ -133,12 +149,28 @@ pub(super) async fn metadata<E: Env>(front: Exporter<E>) -> Result<Response, Api
 
 /// `POST /backups`.
 pub(super) async fn note_backup<E: Env>(front: Exporter<E>, body: Body) -> Result<Response, ApiError> {
-    let BackupCommand::Done {} = read_json(&front, body, "the body is not a command").await?;
+    let command = read_json(&front, body, "the body is not a command").await?;
     if front.lacks(ClusterVersion::LAST_BACKUP) {
         return Err(ApiError::needs_version("some nodes run a build without /backups, or hold the upgrade open"));
     }
-    front.note_backup().await?;
+    match command {
+        BackupCommand::Done {} => front.note_backup().await?,
+        BackupCommand::Point { age_ms } => {
+            demand_points(&front)?;
+            front.note_point(Duration::from_millis(age_ms)).await?;
+        }
+    }
     Ok(done())
+}
+
+/// Refuses a request of a continuous backup, unless all nodes know these.
+pub(super) fn demand_points<E: Env>(front: &Front<E>) -> Result<(), ApiError> {
+    if front.lacks(ClusterVersion::POINTS) {
+        return Err(ApiError::needs_version(
+            "some nodes run a build without continuous backups, or hold the upgrade open",
+        ));
+    }
+    Ok(())
 }
 
 fn asked<E: Env>(uri: &Uri, mut from: Bytes, front: &Front<E>) -> Result<Asked, ApiError> {

@@ -21,6 +21,7 @@ mod error;
 mod escaped;
 mod event_source;
 pub mod export;
+mod export_changes;
 mod json_keys;
 pub mod kv;
 mod monitor;

@@ -115,6 +115,7 @@ impl Status {
             silent_store_ids: diagnosis.silent_stores().map(|store| store.0).collect(),
             hot_keys: diagnosis.hot_keys.iter().map(hot_key).collect(),
             last_backup: diagnosis.last_backup,
+            last_point: diagnosis.last_point,
             can_stop: can_stop.transpose()?,
         })
     }

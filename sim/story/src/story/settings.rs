@@ -82,6 +82,7 @@ impl Default for Settings {
             disk_reserve: RESERVE,
             membership_check: SELDOM,
             history_bytes_max: 1 << 20,
+            backup_history_bytes_max: 1 << 20,
         };
         Settings { config, seed: 0, skew: 0, loses_unsynced: false }
     }

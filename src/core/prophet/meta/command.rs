@@ -70,6 +70,8 @@ pub enum Command {
     EditUser(String, UserEdit),
     /// A backup was completed at this second since 1970. Since `ClusterVersion::LAST_BACKUP`.
     NoteBackup(u64),
+    /// A continuous backup can restore this second since 1970. Since `ClusterVersion::POINTS`.
+    NotePoint(u64),
 }
 
 /// The result of a command.

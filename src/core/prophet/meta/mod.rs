@@ -32,7 +32,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 pub use command::{Command, Reply};
 use invariants::Before;
-use rows::{LAST_BACKUP, MEMBER};
+use rows::{LAST_BACKUP, LAST_POINT, MEMBER};
 pub(super) use stores::too_old;
 
 use super::{by_store::ByStore, places};
@@ -80,6 +80,8 @@ pub struct MetaMachine {
     users: Vec<User>,
     /// The end of the last backup, in seconds since 1970.
     last_backup: Option<u64>,
+    /// Likewise for the last point of a continuous backup.
+    last_point: Option<u64>,
     /// Shards that never changed, under the store of their only replica.
     new_shards: ByStore,
     /// See [`places::count`].
@@ -126,6 +128,7 @@ impl MetaMachine {
             restoring: None,
             users: Vec::new(),
             last_backup: None,
+            last_point: None,
             new_shards: ByStore::default(),
             places: Vec::new(),
             has_own_settings: false,
@@ -207,6 +210,11 @@ impl MetaMachine {
     /// The end of the last backup, in seconds since 1970.
     pub fn last_backup(&self) -> Option<u64> {
         self.last_backup
+    }
+
+    /// The second since 1970 of the last point of a continuous backup.
+    pub fn last_point(&self) -> Option<u64> {
+        self.last_point
     }
 
     /// Recoveries that no leader of a shard has confirmed yet.
@@ -297,6 +305,10 @@ impl Machine for MetaMachine {
             Command::RemoveUser(name) => self.remove_user(&name, batch),
             Command::EditUser(name, edit) => self.edit_user(&name, edit, batch),
             // Not the greater of both times: a clock that was far ahead once would silence the alert for good.
+            Command::NotePoint(time) => {
+                self.last_point = Some(time);
+                self.put(LAST_POINT, 0, &time, batch).map(|()| Reply::Done)
+            }
             Command::NoteBackup(time) => {
                 self.last_backup = Some(time);
                 self.put(LAST_BACKUP, 0, &time, batch).map(|()| Reply::Done)

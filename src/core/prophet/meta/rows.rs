@@ -22,6 +22,7 @@ pub(super) const RECOVERY: u8 = b'v';
 pub(super) const USERS: u8 = b'u';
 pub(super) const RESTORE: u8 = b'z';
 pub(super) const LAST_BACKUP: u8 = b'k';
+pub(super) const LAST_POINT: u8 = b'p';
 
 impl MetaMachine {
     pub(super) fn put<T: Serialize>(
@@ -80,6 +81,7 @@ impl MetaMachine {
         rows.extend(self.recoveries.iter().map(|(id, recovery)| (RECOVERY, id.0, encode(recovery))));
         rows.extend(self.restoring.map(|id| (RESTORE, 0, encode(&id))));
         rows.extend(self.last_backup.map(|time| (LAST_BACKUP, 0, encode(&time))));
+        rows.extend(self.last_point.map(|time| (LAST_POINT, 0, encode(&time))));
         if self.has_own_settings {
             rows.push((OWN_SETTINGS, 0, encode(&())));
         }
@@ -115,6 +117,7 @@ impl MetaMachine {
             Some(&OWN_SETTINGS) => self.has_own_settings = true,
             Some(&RESTORE) => self.restoring = Some(read(value)?),
             Some(&LAST_BACKUP) => self.last_backup = Some(read(value)?),
+            Some(&LAST_POINT) => self.last_point = Some(read(value)?),
             Some(&USERS) => self.users = read(value)?,
             _ => return Err(EngineError::Damaged(format!("metadata row {key:?}"))),
         }

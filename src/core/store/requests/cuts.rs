@@ -13,7 +13,10 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
+
 use super::{
+    locks::LockTable,
     pages::{CutPageJob, CutPageRead},
     waiting::{Waiting, WaitingRequests},
 };
@@ -26,12 +29,15 @@ use crate::{
         Send, StoreReady, Ticket,
         damage::Damage,
         feature::{Conditions, Context, Feature},
+        history::Histories,
         io::Served,
         lifecycle::replica::Replicas,
         pinned_view::PinnedView,
+        ttl::Ttls,
     },
+    threshold::{Threshold, threshold},
     types::{Fact, Instant, KeyRange, ShardId},
-    wire::{CutId, CutReply, CutStep, RefusalCause, ShardOrder},
+    wire::{ChangedKeys, CutId, CutReply, CutStep, PieceRevision, RefusalCause, ShardOrder},
 };
 
 /// A cut ends if it is not asked for during this time.
@@ -43,6 +49,9 @@ const REST_TIMES: u32 = 9;
 
 /// The next pause is kept for an administrator for so long after a try. A coordinator tries again within a second.
 const RESERVED_MAX: Duration = Duration::from_secs(2);
+
+/// Locked keys that a piece remembers. Further ones are looked up in its view.
+const LOCKS_MAX: Threshold<usize> = threshold!("cut-locks", 256);
 
 /// A pause of writes.
 struct Pause {
@@ -66,6 +75,10 @@ pub struct Piece {
     log: (u64, u64),
     /// The time of the shard.
     time: u64,
+    /// See [`PieceRevision`].
+    revision: u64,
+    locked: Vec<Bytes>,
+    more_locks_from: Option<Bytes>,
 }
 
 impl Piece {
@@ -168,6 +181,40 @@ impl Cuts {
     /// The ranges that this store serves in the cut.
     pub fn pieces(&self, id: CutId) -> CutReply {
         self.held.get(&id).map_or(CutReply::Over, Cut::ranges)
+    }
+
+    /// The answer to [`CutStep::Revisions`].
+    pub fn revisions(&self, id: CutId, cx: &Context) -> CutReply {
+        let Some(cut) = self.held.get(&id) else { return CutReply::Over };
+        let pieces = cut.pieces.values().map(|piece| PieceRevision {
+            range: piece.range.clone(),
+            revision: piece.revision,
+            locked: piece.locked.clone(),
+            more_locks_from: piece.more_locks_from.clone(),
+        });
+        CutReply::Revisions(cx.id, cx.incarnation, pieces.collect())
+    }
+
+    /// The answer to [`CutStep::ChangedKeys`]. The replica has gone on since the cut, and may have lost keys or history.
+    pub fn changed_keys(
+        &self,
+        id: CutId,
+        range: &KeyRange,
+        after: u64,
+        histories: &Histories,
+        cx: &Context,
+    ) -> CutReply {
+        let piece = self.held.get(&id).and_then(|cut| cut.piece(&range.start));
+        let Some(piece) = piece.filter(|piece| piece.range.covers(range)) else { return CutReply::Over };
+        let machine = cx.replicas.group(piece.shard).and_then(|group| group.machine());
+        let machine = machine.filter(|machine| machine.revision() >= piece.revision);
+        let own = machine.and_then(|machine| machine.shard().range.shared_with(range));
+        let Some((own, history)) = own.zip(histories.of_keys(piece.shard)) else {
+            return CutReply::ChangedKeys(ChangedKeys { ranges: vec![range.clone()], ..ChangedKeys::default() });
+        };
+        let mut changed = history.changed_keys(&own, after, piece.revision);
+        changed.ranges.extend(range.without(vec![own]));
+        CutReply::ChangedKeys(changed)
     }
 
     /// The refusal, unless writes may pause for this cut now.
@@ -281,14 +328,35 @@ impl Cuts {
 
     /// Pins `view`, which has all that the groups have applied. `time_of` gives the time of a led shard, unless the
     /// shard may show a key that was overdue when the pause began.
-    pub fn take_view(&mut self, view: &View, time_of: impl Fn(ShardId, Instant) -> Option<u64>, cx: &mut Context) {
+    pub(in crate::store) fn take_view(
+        &mut self,
+        view: &View,
+        time_of: impl Fn(ShardId, Instant) -> Option<u64>,
+        (locks, ttls): (&LockTable, &Ttls),
+        cx: &mut Context,
+    ) {
         let pause = self.pause.as_mut().expect("its view is due");
         let led = cx.replicas.groups().filter(|(shard, _)| cx.replicas.active(*shard).is_some());
         let candidates = led.filter_map(|(shard, group)| {
             let log = group.applied_log()?;
             let machine = group.machine().filter(|machine| machine.is_serving())?;
             let time = time_of(shard, pause.since)?.max(machine.time());
-            Some(Piece { shard, range: machine.shard().range.clone(), log, time })
+            let range = &machine.shard().range;
+            let mut known = locks.locked(shard, range).cloned();
+            let locked = known.by_ref().take(LOCKS_MAX.get()).collect();
+            // A new leader learns of the locks of earlier ones on its walk.
+            let not_walked = ttls.first_key_not_walked(shard, cx.replicas).map(|key| key.max(&range.start));
+            let more_locks_from = known.next().into_iter().chain(not_walked.map(Bytes::copy_from_slice)).min();
+            let more_locks_from = more_locks_from.filter(|key| range.contains(key));
+            Some(Piece {
+                shard,
+                range: range.clone(),
+                log,
+                time,
+                revision: machine.revision(),
+                locked,
+                more_locks_from,
+            })
         });
         let cut = Cut {
             view: PinnedView::new(view),
@@ -326,7 +394,10 @@ impl Cuts {
         let Asked { ticket, id, step } = asked;
         let key = match &step {
             CutStep::Effects(owner) => &owner.primary[..],
-            CutStep::Page { range, .. } | CutStep::ReversePage { range, .. } => &range.start,
+            CutStep::Page { range, .. } | CutStep::ReversePage { range, .. } | CutStep::LockedKeys(range) => {
+                &range.start
+            }
+            CutStep::Rows { keys, .. } => &keys[0],
             _ => unreachable!("only these wait for a turn"),
         };
         let Some((piece, view)) = self.held.get(&id).and_then(|cut| cut.piece(key)).zip(view) else {

@@ -82,9 +82,18 @@ impl Store {
                 self.features.cuts.end(id, &mut self.out);
                 Some(CutReply::Over)
             }
-            CutStep::Page { .. } | CutStep::ReversePage { .. } | CutStep::Effects(_) => {
-                self.features.cuts.ask(ticket, id, step, self.config.requests_max)
+            CutStep::Revisions => {
+                self.features.histories.keep_for_backup(self.now);
+                Some(self.features.cuts.revisions(id, &context!(self)))
             }
+            CutStep::ChangedKeys { range, after } => {
+                Some(self.features.cuts.changed_keys(id, &range, after, &self.features.histories, &context!(self)))
+            }
+            CutStep::Page { .. }
+            | CutStep::ReversePage { .. }
+            | CutStep::Effects(_)
+            | CutStep::LockedKeys(_)
+            | CutStep::Rows { .. } => self.features.cuts.ask(ticket, id, step, self.config.requests_max),
         };
         if let Some(reply) = reply {
             self.out.send_before_commit.push(Send::Cut { ticket, reply });
@@ -142,7 +151,7 @@ impl Store {
                 let is_fit = is_disk_full || !ttls.may_show_overdue(shard, arrived, &self.replicas);
                 is_fit.then(|| ttls.leader_time(shard, self.now))
             };
-            self.features.cuts.take_view(view, time_of, &mut context!(self));
+            self.features.cuts.take_view(view, time_of, (&self.features.locks, ttls), &mut context!(self));
         }
         while self.may_read_page()
             && let Some((asked, pinned)) = self.features.cuts.next_asked()

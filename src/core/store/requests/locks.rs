@@ -131,12 +131,15 @@ impl LockTable {
         lines.flat_map(|line| line.writes.values().chain(&line.reads))
     }
 
-    /// The first key of `range` that is known to be locked. No transaction reads the value of its primary lock.
-    pub fn first_locked(&self, shard: ShardId, range: &KeyRange) -> Option<&Bytes> {
+    /// The keys of `range` that are known to be locked, ascending. No transaction reads the value of its primary lock.
+    pub fn locked(&self, shard: ShardId, range: &KeyRange) -> impl Iterator<Item = &Bytes> {
         let is_read = |key: &Bytes, line: &Line| line.lock.as_ref().is_some_and(|lock| lock.owner.primary != *key);
-        let lines =
-            self.shards.get(&shard)?.by_key.range::<[u8], _>((Bound::Included(&range.start[..]), Bound::Unbounded));
-        lines.take_while(|(key, _)| range.contains(key)).find(|(key, line)| is_read(key, line)).map(|(key, _)| key)
+        let from = (Bound::Included(&range.start[..]), Bound::Unbounded);
+        let lines = self.shards.get(&shard).into_iter().flat_map(move |lines| lines.by_key.range::<[u8], _>(from));
+        lines
+            .take_while(|(key, _)| range.contains(key))
+            .filter(move |(key, line)| is_read(key, line))
+            .map(|(key, _)| key)
     }
 
     fn line(&mut self, shard: ShardId, key: &[u8]) -> Option<&mut Line> {

@@ -5,11 +5,15 @@ use bytes::Bytes;
 use super::read::{SCAN_BYTES_MAX, read_page};
 use crate::{
     engine::{EngineError, View},
-    shard::{NotOwned, Pinned, ShardView},
+    shard::{Guarded, NotOwned, Pinned, ShardView},
     store::{Ticket, contained::contained},
+    threshold::{Threshold, threshold},
     types::{Order, ShardId},
     wire::{CutId, CutPage, CutReply, CutRow, CutStep, DataReply, HeldView},
 };
+
+/// Rows with a lock, a TTL or a write id among which one page looks for locks.
+const FLAGGED_ROWS_MAX: Threshold<usize> = threshold!("cut-lock-search-rows", 4096);
 
 /// The result of a read, or the text of its panic.
 type Contained<T> = Result<Result<T, EngineError>, String>;
@@ -61,20 +65,44 @@ fn read_step(shard: &ShardView, time: u64, step: &CutStep, bytes: &mut usize) ->
             let mut rows = Vec::new();
             let scanned = shard.scan(range, order, SCAN_BYTES_MAX.get().min(*bytes_max as usize), |key, row| {
                 let is_taken = rows.len() < *rows_max as usize;
-                let Pinned { content, writer } = row.pinned();
-                let content = content.map(|content| content.found(time, true));
-                if is_taken && (content.is_some() || writer.is_some()) {
-                    *bytes += key.len() + content.as_ref().map_or(0, |found| found.value.len());
-                    let content = content.map(|found| (found.value, found.millis_left));
-                    rows.push(CutRow { key: key.clone(), content, writer });
+                if is_taken {
+                    rows.extend(cut_row(key, row, time, bytes));
                 }
                 is_taken
             })?;
             scanned.map(|(next, end)| CutReply::Page(CutPage { rows, next, end }))
         }
+        CutStep::Rows { keys, bytes_max } => {
+            let mut page = CutPage { rows: Vec::new(), next: None, end: Bytes::new() };
+            for key in keys {
+                let row = if *bytes < *bytes_max as usize { shard.row(key)?.ok() } else { None };
+                let Some(row) = row else {
+                    page.next = Some(key.clone());
+                    break;
+                };
+                page.rows.extend(cut_row(key, row, time, bytes));
+            }
+            if page.next.as_ref() == keys.first() { Err(NotOwned) } else { Ok(CutReply::Page(page)) }
+        }
+        CutStep::LockedKeys(range) => shard.locked_keys(range, FLAGGED_ROWS_MAX.get())?.map(|(keys, next)| {
+            *bytes = keys.iter().map(Bytes::len).sum();
+            let rows = keys.into_iter().map(|key| CutRow { key, content: None, writer: None }).collect();
+            CutReply::Page(CutPage { rows, next, end: Bytes::new() })
+        }),
         _ => unreachable!("only these read rows"),
     };
     Ok(reply.unwrap_or(CutReply::Over))
+}
+
+/// `None` if the key is missing, and no transaction may write it. Adds the length of the row to `bytes`.
+fn cut_row(key: &Bytes, row: Guarded, time: u64, bytes: &mut usize) -> Option<CutRow> {
+    let Pinned { content, writer } = row.pinned();
+    if content.is_none() && writer.is_none() {
+        return None;
+    }
+    let content = content.map(|content| content.found(time, true));
+    *bytes += key.len() + content.as_ref().map_or(0, |found| found.value.len());
+    Some(CutRow { key: key.clone(), content: content.map(|found| (found.value, found.millis_left)), writer })
 }
 
 /// A request for a later page of an export.

@@ -60,7 +60,7 @@ impl Store {
             Some(RangeOp::List { .. } | RangeOp::Merge(_)) => unreachable!("only these are proposed"),
         };
         if let Command::DeleteRange { range, .. } = &command {
-            invariant!(self.features.locks.first_locked(shard, range).is_none(), "{shard}: a deletion covers a lock");
+            invariant!(self.features.locks.locked(shard, range).next().is_none(), "{shard}: a deletion covers a lock");
         }
         let token = self.tokens.issue();
         self.with_group(shard, |group| group.propose(token, &command)).unwrap_or(Err(Refused::NotLeader))?;
@@ -79,7 +79,7 @@ impl Store {
             let TxnOp::Lock(take) = &**op else { return None };
             op.keys().find(|key| range.contains(key) && **key != take.owner.primary)
         });
-        let locked = proposed.chain(self.features.locks.first_locked(shard, range)).map(|key| &key[..]).min();
+        let locked = proposed.chain(self.features.locks.locked(shard, range).next()).map(|key| &key[..]).min();
         planted!(DeleteHeld, let locked = None);
         let end = locked.into_iter().chain(unseen).filter(|key| range.contains(key)).min();
         probe!(RangeDeletions, end.is_some(), "the deletion of a range ends before a held key");

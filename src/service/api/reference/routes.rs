@@ -7,7 +7,10 @@ use crate::api::{
     Outcome,
     batch::MEDIA_TYPE,
     cluster::{Prophet, Shards, Stores},
-    export::{BackupCommand, ExportedMetadata, Page},
+    export::{
+        BackupCommand, ChangesPage, ChangesRequest, EscapedRange, ExportedMetadata, Page, Revisions, RevisionsRequest,
+        RowsRequest,
+    },
     keys::{Border, Cut, DeleteRange, Key, Pair, Read, Scanned, Written},
     keyspaces::Keyspaces,
     operators::{Admin, Explained, Operators},
@@ -450,7 +453,36 @@ fn backups(api: &mut Description) {
     api.route("GET /export/metadata", "exportMetadata", "Reads the settings, and the users with their tokens' hashes.")
         .needs(Role::Admin)
         .answers::<ExportedMetadata>(200, "The users and settings.");
-    api.route("POST /backups", "noteBackup", "Notes the time of a complete backup, for `/status` and the metrics.")
+    let cut = String::from("5f3a9c01d2e4b678");
+    let range = EscapedRange { start: "jobs/".into(), end: "jobs0".into() };
+    api.route(
+        "POST /export/revisions",
+        "exportRevisions",
+        "Reads the revision and the locked keys of each shard in a cut.",
+    )
+    .needs(Role::Admin)
+    .takes(RevisionsRequest { cut: cut.clone() })
+    .answers::<Revisions>(200, "The shards. Their stores keep the keys of all further changes for a while.")
+    .answers::<Written>(404, "Some nodes run a build without this route.");
+    api.route(
+        "POST /export/changes",
+        "exportChanges",
+        "Lists the keys that have changed between a revision and a cut.",
+    )
+    .needs(Role::Admin)
+    .takes(ChangesRequest { cut: cut.clone(), range, after: 7 })
+    .answers::<ChangesPage>(200, "A page.")
+    .answers::<Written>(404, "Some nodes run a build without this route.");
+    api.route(
+        "POST /export/rows",
+        "exportRows",
+        "Reads some keys or a range in a cut, also among the rows of etcd's API.",
+    )
+    .needs(Role::Admin)
+    .takes(RowsRequest { cut, keys: vec!["greeting".into()], range: None, bytes: None })
+    .answers::<Page>(200, "A page.")
+    .answers::<Written>(404, "Some nodes run a build without this route.");
+    api.route("POST /backups", "noteBackup", "Notes the time of a backup or a point, for `/status` and the metrics.")
         .takes(BackupCommand::Done {})
         .command("The time is noted.")
         .answers::<Written>(404, "Some nodes run a build without this route.");

@@ -5,6 +5,7 @@
 //! - a locked key has its transaction's write if the primary lock is committed in the cut. So a cut splits no
 //!   transaction, and waits for none (check T).
 
+mod changes;
 mod pieces;
 
 use std::{
@@ -29,6 +30,7 @@ use crate::{
     wire::{Change, CutId, CutPage, CutReply, CutRow, CutStep, Effect, Request, Response, Ttl},
 };
 
+pub(crate) use changes::CutRevisions;
 use pieces::{KnownCuts, Pieces};
 
 /// The time for a store to name its pieces.
@@ -259,37 +261,48 @@ impl<E: Env> CutCoordinator<E> {
     ) -> BoxFuture<'_, Result<CutPage, Error>> {
         Box::pin(async move {
             self.router.demand_version(ClusterVersion::TRANSACTIONS)?;
-            let mut page = self.stored_page(cut, range, order, rows_max, bytes_max).await?;
-            let (mut committed, mut bytes) = (BTreeMap::new(), 0);
-            for CutRow { key, mut content, writer } in std::mem::take(&mut page.rows) {
-                planted!(CutIgnoresAnchor, let writer = None);
-                if let Some((owner, version)) = writer {
-                    let effects: &BTreeMap<Bytes, Option<Effect>> = match committed.entry(owner.id) {
-                        Entry::Occupied(known) => known.into_mut(),
-                        Entry::Vacant(new) => {
-                            match self.ask_piece(cut, &owner.primary, CutStep::Effects(owner.clone())).await? {
-                                CutReply::Effects(effects) => new.insert(effects.into_iter().collect()),
-                                _ => return Err(Error::unexpected_reply("a cut")),
-                            }
-                        }
-                    };
-                    let effect = effects.get(&key).and_then(Option::as_ref).filter(|effect| effect.version == version);
-                    if let Some(change) = effect.and_then(|effect| effect.change.as_ref()) {
-                        probe!(Cuts, "a cut has a write that only its anchor knows");
-                        content = changed(content, change);
-                    }
-                }
-                // The writes may be longer than the rows that the store has counted.
-                let length = key.len() + content.as_ref().map_or(0, |(value, _)| value.len());
-                if bytes > 0 && bytes + length > bytes_max as usize {
-                    page.next = Some(order.position_of(key));
-                    break;
-                }
-                bytes += length;
-                page.rows.extend(content.is_some().then_some(CutRow { key, content, writer: None }));
-            }
-            Ok(page)
+            let page = self.stored_page(cut, range, order, rows_max, bytes_max).await?;
+            self.resolve_locks(cut, page, order, bytes_max).await
         })
+    }
+
+    /// Gives each locked row of a stored `page` the content that its primary lock decides, and drops the missing keys.
+    async fn resolve_locks(
+        &self,
+        cut: CutId,
+        mut page: CutPage,
+        order: Order,
+        bytes_max: u32,
+    ) -> Result<CutPage, Error> {
+        let (mut committed, mut bytes) = (BTreeMap::new(), 0);
+        for CutRow { key, mut content, writer } in std::mem::take(&mut page.rows) {
+            planted!(CutIgnoresAnchor, let writer = None);
+            if let Some((owner, version)) = writer {
+                let effects: &BTreeMap<Bytes, Option<Effect>> = match committed.entry(owner.id) {
+                    Entry::Occupied(known) => known.into_mut(),
+                    Entry::Vacant(new) => {
+                        match self.ask_piece(cut, &owner.primary, CutStep::Effects(owner.clone())).await? {
+                            CutReply::Effects(effects) => new.insert(effects.into_iter().collect()),
+                            _ => return Err(Error::unexpected_reply("a cut")),
+                        }
+                    }
+                };
+                let effect = effects.get(&key).and_then(Option::as_ref).filter(|effect| effect.version == version);
+                if let Some(change) = effect.and_then(|effect| effect.change.as_ref()) {
+                    probe!(Cuts, "a cut has a write that only its anchor knows");
+                    content = changed(content, change);
+                }
+            }
+            // The writes may be longer than the rows that the store has counted.
+            let length = key.len() + content.as_ref().map_or(0, |(value, _)| value.len());
+            if bytes > 0 && bytes + length > bytes_max as usize {
+                page.next = Some(order.position_of(key));
+                break;
+            }
+            bytes += length;
+            page.rows.extend(content.is_some().then_some(CutRow { key, content, writer: None }));
+        }
+        Ok(page)
     }
 }
 

@@ -114,6 +114,9 @@ pub(in crate::node) async fn survey<E: Env>(context: Arc<Context<E>>, discovered
             if let Some(time) = diagnosis.last_backup {
                 context.metrics.last_backup(time);
             }
+            if let Some(time) = diagnosis.last_point {
+                context.metrics.last_point(time);
+            }
         } else {
             context.metrics.cluster(None);
         }

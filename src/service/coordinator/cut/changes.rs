@@ -1,0 +1,74 @@
+//! Asks the stores what has changed between two cuts, for a continuous backup.
+
+use bytes::Bytes;
+
+use super::{CutCoordinator, PATIENCE, over};
+use crate::{
+    env::Env,
+    error::{Cause, Error},
+    probe::probe,
+    types::{ClusterVersion, Incarnation, KeyRange, Order, StoreId},
+    wire::{ChangedKeys, CutId, CutPage, CutReply, CutStep, PieceRevision},
+};
+
+/// The state of all shards in a cut.
+pub(crate) struct CutRevisions {
+    /// The stores that have the cut.
+    pub stores: Vec<(StoreId, Incarnation)>,
+    /// They cover all keys, ascending, and each names all its locked keys.
+    pub pieces: Vec<PieceRevision>,
+}
+
+impl<E: Env> CutCoordinator<E> {
+    /// Each store that is asked keeps the keys of its changes from now on, also if it has no part in this cut.
+    pub async fn revisions(&self, cut: CutId) -> Result<CutRevisions, Error> {
+        self.router.demand_version(ClusterVersion::POINTS)?;
+        let patience = self.router.rpc().patience(PATIENCE);
+        let replies = self.step_stores(&self.router.store_addresses(), cut, CutStep::Revisions, patience).await;
+        let have_all_answered = replies.iter().all(|reply| !matches!(reply, None | Some(CutReply::Later(_))));
+        let mut all = CutRevisions { stores: Vec::new(), pieces: Vec::new() };
+        for reply in replies {
+            if let Some(CutReply::Revisions(store, incarnation, pieces)) = reply {
+                all.stores.push((store, incarnation));
+                all.pieces.extend(pieces);
+            }
+        }
+        all.pieces.sort_by(|one, other| one.range.start.cmp(&other.range.start));
+        // Two addresses may lead to one store.
+        all.pieces.dedup();
+        if !KeyRange::all().without(all.pieces.iter().map(|piece| piece.range.clone()).collect()).is_empty() {
+            let silent = Error::new(Cause::Unavailable, "a store that has a part of the cut does not answer");
+            return Err(if have_all_answered { over() } else { silent });
+        }
+        for piece in &mut all.pieces {
+            while let Some(from) = piece.more_locks_from.take() {
+                let step = CutStep::LockedKeys(KeyRange { start: from.to_vec(), end: piece.range.end.clone() });
+                let CutReply::Page(page) = self.ask_piece(cut, &from, step).await? else {
+                    return Err(Error::unexpected_reply("a cut"));
+                };
+                probe!(Backups, !page.rows.is_empty(), "a continuous backup finds a lock in the view of its cut");
+                piece.locked.extend(page.rows.into_iter().map(|row| row.key));
+                piece.more_locks_from = page.next.filter(|next| piece.range.contains(next));
+            }
+        }
+        Ok(all)
+    }
+
+    /// `range` lies in one piece.
+    pub async fn changed_keys(&self, cut: CutId, range: KeyRange, after: u64) -> Result<ChangedKeys, Error> {
+        self.router.demand_version(ClusterVersion::POINTS)?;
+        match self.ask_piece(cut, &range.start.clone(), CutStep::ChangedKeys { range, after }).await? {
+            CutReply::ChangedKeys(changed) => Ok(changed),
+            _ => Err(Error::unexpected_reply("a cut")),
+        }
+    }
+
+    /// As [`Self::page`], for ascending `keys`, of which there is at least one.
+    pub async fn rows(&self, cut: CutId, keys: Vec<Bytes>, bytes_max: u32) -> Result<CutPage, Error> {
+        self.router.demand_version(ClusterVersion::POINTS)?;
+        match self.ask_piece(cut, &keys[0].clone(), CutStep::Rows { keys, bytes_max }).await? {
+            CutReply::Page(page) => self.resolve_locks(cut, page, Order::Ascending, bytes_max).await,
+            _ => Err(Error::unexpected_reply("a cut")),
+        }
+    }
+}
