@@ -66,14 +66,14 @@ fn a_compressed_backup_is_gzip_and_is_read_without_an_option() {
 
 #[cfg(feature = "encryption")]
 #[expect(deprecated, reason = "keys of X25519 are the usual ones")]
-mod encrypted {
+pub mod encrypted {
     use age::{secrecy::ExposeSecret, x25519::Identity};
 
     use super::*;
     use crate::{backup_series::Series, s3::server::Fault};
 
     /// A new private key, the file with it as an editor on Windows saves that, and the public key.
-    fn keys(folder: &Folder, name: &str) -> (Identity, String, String) {
+    pub fn keys(folder: &Folder, name: &str) -> (Identity, String, String) {
         let identity = Identity::generate();
         let path = folder.0.join(name);
         fs::write(&path, format!("\u{feff}# a comment\r\n{} \r\n", identity.to_string().expose_secret())).unwrap();

@@ -9,6 +9,7 @@ mod aside;
 mod backup_formats;
 mod backup_history;
 mod backup_mishaps;
+mod backup_points;
 mod backup_series;
 mod backups;
 mod bad_input;

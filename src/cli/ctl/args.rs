@@ -362,9 +362,10 @@ pub enum CtlCommand {
     /// backup of this cluster, resume it, or start over if its snapshot has expired
     #[command(name = "backup")]
     BackupWith(BackupArgs),
-    /// List the backups under DIR, with their times. This needs no cluster
+    /// List the backups under DIR, with their times, and the periods that `restore --at` can bring back. This needs no
+    /// cluster
     Backups {
-        /// The folder or the s3://BUCKET/PATH that `backup --keep` was given
+        /// The folder or the s3://BUCKET/PATH that `backup --keep` or `backup --follow` was given
         dir: PathBuf,
     },
     /// Restore the users, settings and keys of the backup in DIR into an empty cluster. With --prefix, --start or

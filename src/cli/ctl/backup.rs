@@ -5,13 +5,13 @@ use std::{
     path::{self, Path, PathBuf},
 };
 
-use clap::Args;
+use clap::{ArgGroup, Args};
 use indicatif::BinaryBytes;
 use serde_json::json;
 
 use super::{
     End, ask, daily,
-    dated::refuse_series,
+    dated::{Moment, moment, refuse_series},
     file,
     marks::Marking,
     notes::note_header,
@@ -34,7 +34,8 @@ use crate::{
 const REWRITES_MAX: u32 = 3;
 
 /// The options of `backup`.
-#[derive(Debug, Default, Args)]
+#[derive(Clone, Debug, Default, Args)]
+#[command(group = ArgGroup::new("timed").multiple(true))]
 pub struct BackupArgs {
     /// The folder, or s3://BUCKET/PATH with the credentials, region and endpoint in AWS_ACCESS_KEY_ID,
     /// AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL
@@ -51,14 +52,19 @@ pub struct BackupArgs {
     #[arg(long, value_name = "OLD")]
     pub(super) since: Vec<PathBuf>,
     /// Add a dated backup under DIR, verify it, and then remove those before the last N. `ctl backups` lists them
-    #[arg(long, value_name = "N", conflicts_with_all = ["since", "verify"], value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, value_name = "N", group = "timed", conflicts_with_all = ["since", "verify"], value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) keep: Option<u32>,
+    /// Keep running, and add the changes every five seconds, so that `restore --at` can bring back any of these moments. It
+    /// makes a full backup every day, and compresses. --keep N then keeps at least N of these, and N days
+    #[arg(long, conflicts_with_all = ["per_shard", "since", "increments", "at", "verify"])]
+    pub(super) follow: bool,
     /// With --keep, make up to M increments after each full backup
     #[arg(long, value_name = "M", requires = "keep", value_parser = clap::value_parser!(u32).range(0..500))]
     pub(super) increments: Option<u32>,
-    /// Wait for this time of day in UTC first. In a container that always restarts, this makes a backup every day
-    #[arg(long, value_name = "HH:MM", requires = "keep", value_parser = daily::time_of_day)]
-    pub(super) at: Option<u64>,
+    /// With --keep, wait for this time of day in UTC first, as 02:30. In a container that always restarts, this makes a
+    /// backup every day. With --verify, check this moment of a continuous backup, as `restore --at` names it
+    #[arg(long, value_name = "TIME", requires = "timed", value_parser = time_of_day_or_moment)]
+    pub(super) at: Option<At>,
     /// Compress the files with gzip. Releases before 0.1.7 cannot read such a backup
     #[arg(long, conflicts_with = "verify")]
     pub(super) compress: bool,
@@ -70,17 +76,48 @@ pub struct BackupArgs {
     #[arg(long, value_name = "FILE")]
     pub(super) identity: Option<PathBuf>,
     /// Only check the files of the backup in DIR and of its chain, without a cluster; exit code 1 if one is damaged
-    #[arg(long, conflicts_with_all = ["rate", "per_shard"])]
+    #[arg(long, group = "timed", conflicts_with_all = ["rate", "per_shard"])]
     pub(super) verify: bool,
 }
 
+/// The value of `--at`.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum At {
+    /// Seconds since midnight.
+    Daily(u64),
+    Moment(Moment),
+}
+
+fn time_of_day_or_moment(text: &str) -> Result<At, &'static str> {
+    let is_time_of_day = !text.contains(|letter: char| letter == '-' || letter.is_alphabetic());
+    if is_time_of_day { daily::time_of_day(text).map(At::Daily) } else { moment(text).map(At::Moment) }
+}
+
 impl BackupArgs {
+    /// Refuses a value of `--at` that the other options would ignore.
+    pub(super) fn check_at(&self) -> Result<(), &'static str> {
+        match self.at {
+            Some(At::Daily(_)) if self.verify => {
+                Err("with --verify, --at takes `latest`, or a date and a time with its zone")
+            }
+            Some(At::Moment(_)) if !self.verify => {
+                Err("with --keep, --at takes a time of day in UTC, from 00:00 to 23:59")
+            }
+            Some(_) if !self.since.is_empty() => Err("--at and --since exclude each other"),
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn moments(&self) -> Moments {
+        if self.per_shard { Moments::PerShard } else { Moments::One }
+    }
+
     /// The storages, with the formats and keys of these options.
     pub(super) fn storages(&self, env: &impl Env) -> Result<Storages, String> {
         if self.encrypt_to.is_some() && self.identity.is_none() && self.increments.is_some_and(|most| most > 0) {
             return Err("--increments reads the last backup, so with --encrypt-to it needs --identity".into());
         }
-        let formats = Formats::new(self.compress, self.encrypt_to.as_deref(), self.identity.as_deref())?;
+        let formats = Formats::new(self.compress || self.follow, self.encrypt_to.as_deref(), self.identity.as_deref())?;
         Ok(Storages::new(env.disk(), formats))
     }
 }
@@ -119,11 +156,11 @@ pub(super) async fn backup<E: Env>(env: &E, nodes: &[String], mut args: BackupAr
     };
     let done = async {
         if args.verify {
-            return verify(&storages, &args);
+            return report_soundness(&open(&Marking::new(&storages), args.since.iter().chain([&args.dir]))?);
         }
         refuse_series(&storages, &args.dir)?;
         let base = (!args.since.is_empty()).then(|| open(&Marking::new(&storages), &args.since)).transpose()?;
-        copy(env, nodes, &storages, &args.dir, base.as_ref(), &args).await.map_err(|(why, _)| why)?;
+        copy(env, nodes, &storages, &args.dir, base.as_ref(), args.moments(), &args).await.map_err(|(why, _)| why)?;
         note_completion(env, nodes).await;
         Ok(())
     };
@@ -141,18 +178,19 @@ pub(super) async fn note_completion<E: Env>(env: &E, nodes: &[String]) {
     eprintln!("matrixkv: warning: the backup is complete, but the cluster may not have noted its time: {why}");
 }
 
-fn verify(storages: &Storages, args: &BackupArgs) -> Result<(), String> {
-    let backup = open(&Marking::new(storages), args.since.iter().chain([&args.dir]))?;
+/// Reads all keys of `backup`, and prints the result.
+pub(super) fn report_soundness(backup: &Backup) -> Result<(), String> {
     backup.verify()?;
     backup.gaps().iter().for_each(|gap| eprintln!("matrixkv: {gap}"));
-    let folders: Vec<_> = backup.folders().into_iter().map(shown).collect();
+    let mut folders: Vec<_> = backup.folders().into_iter().map(shown).collect();
+    folders.dedup();
     let message = format!("the backup is sound, and has {} keys in {}", backup.keys(), folders.join(" + "));
     let consistent = backup.is_of_one_moment();
     out::result(
         &message,
         json!({ "sound": true, "keys": backup.keys(), "consistent": consistent, "folders": folders }),
     );
-    print_keyspaces(&backup);
+    print_keyspaces(backup);
     Ok(())
 }
 
@@ -197,6 +235,7 @@ pub(super) async fn copy<E: Env>(
     storages: &Storages,
     folder: &Path,
     base: Option<&Backup>,
+    moments: Moments,
     args: &BackupArgs,
 ) -> Result<(), (String, Option<ErrorKind>)> {
     storages.take_obstacle();
@@ -220,7 +259,6 @@ pub(super) async fn copy<E: Env>(
         }
         Progress::Note(note) => bar.suspend(|| eprintln!("matrixkv: {note}")),
     };
-    let moments = if args.per_shard { Moments::PerShard } else { Moments::One };
     let pace = Pace { rate: args.rate, page_bytes: BYTES_MAX };
     let mut rewrites = 0;
     let copied = loop {

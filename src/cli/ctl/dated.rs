@@ -1,4 +1,4 @@
-//! The names of the dated folders in a series of backups.
+//! The names of the dated folders in a series of backups, and the moments that can be restored from it.
 
 use std::{
     path::Path,
@@ -9,6 +9,29 @@ use crate::{
     backup::{Storage, is_file_of_backup},
     text::printable,
 };
+
+/// The moment of a continuous backup that is asked for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Moment {
+    Latest,
+    /// Whole seconds since 1970.
+    At(Duration),
+}
+
+/// Reads `latest`, or a time of RFC 3339.
+pub(super) fn moment(text: &str) -> Result<Moment, &'static str> {
+    if text == "latest" {
+        return Ok(Moment::Latest);
+    }
+    match text.trim().parse::<jiff::Timestamp>() {
+        Ok(time) => Ok(Moment::At(Duration::from_secs(time.as_second().try_into().unwrap_or_default()))),
+        // A guess could be hours after the mistake that is to be undone.
+        Err(_) if text.trim().parse::<jiff::civil::DateTime>().is_ok() => Err(
+            "the time has no zone; write it as 2027-01-04T12:50:00Z for UTC, or as 2027-01-04T13:50:00+01:00. `ctl backups` shows the periods that can be restored",
+        ),
+        Err(_) => Err("expected `latest`, or a date and a time with its zone, such as 2027-01-04T12:50:00Z"),
+    }
+}
 
 /// The name of a run's folder. The random `salt` keeps two runs apart that begin in the same second.
 pub(super) fn name_for(sequence: u64, time: Duration, salt: u16) -> String {
@@ -38,8 +61,25 @@ pub(super) fn refuse_series(storages: &impl Storage, folder: &Path) -> Result<()
     if names.iter().any(|name| sequence_in(name).is_some()) && !names.iter().any(|name| is_file_of_backup(name)) {
         let folder = printable(&folder.display().to_string());
         return Err(format!(
-            "{folder} has a series of backups: `ctl backups` lists their folders, and --keep adds one"
+            "{folder} has a series of backups: `ctl backups` lists their folders, --keep adds one, and --at names a moment of \
+             those that --follow has made"
         ));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_moment_needs_its_zone() {
+        for text in ["1970-01-02T00:00:07Z", "1970-01-02 01:00:07+01:00", "1970-01-02T00:00:07.9Z"] {
+            assert_eq!(moment(text), Ok(Moment::At(Duration::from_secs(86_407))), "{text}");
+        }
+        for text in ["2027-01-04T12:50:00", "2027-01-04 12:50", "2027-01-04"] {
+            assert!(moment(text).is_err_and(|why| why.contains("no zone")), "{text}");
+        }
+        assert!(["", "12:50", "1799067000", "2027-02-30T00:00:00Z"].iter().all(|text| moment(text).is_err()));
+    }
 }

@@ -51,6 +51,11 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 
 pub use self::args::{ConfigCommand, CtlArgs, CtlCommand, Output, ProphetChange, Wait};
+use self::{
+    backup::At,
+    goal::{Asker, Goal, Store},
+    show::{Names, Shown},
+};
 pub use self::{
     backup::BackupArgs,
     keys::{Bulk, Condition, KeyCommand},
@@ -60,10 +65,6 @@ pub use self::{
     scan::Scan,
     txn::TxnFile,
     watch::Watched,
-};
-use self::{
-    goal::{Asker, Goal, Store},
-    show::{Names, Shown},
 };
 use super::{
     out,
@@ -125,8 +126,11 @@ pub fn ctl(args: CtlArgs) -> ExitCode {
 fn connect_and_run(args: CtlArgs) -> Result<End, String> {
     let [ca, cert, key] = [args.ca, args.cert, args.private_key].map(|path| path.as_deref().map(expand_home));
     let tls = tls(ca, cert, key)?;
+    if let CtlCommand::BackupWith(backup) = &args.command {
+        backup.check_at()?;
+    }
     // The token is read after the wait, since its file may be replaced meanwhile.
-    if let CtlCommand::BackupWith(backup @ BackupArgs { at: Some(time), .. }) = &args.command {
+    if let CtlCommand::BackupWith(backup @ BackupArgs { at: Some(At::Daily(time)), .. }) = &args.command {
         let tried =
             crate::cli::runtime().block_on(async { series::try_place(&RealEnv::connected(None, None), backup) });
         if let Err(why) = tried {
@@ -197,7 +201,7 @@ async fn run<E: Env>(env: &E, nodes: &[String], command: CtlCommand) -> End {
     let on_keys = |command| keys::run(env, nodes, command);
     match command {
         CtlCommand::Status | CtlCommand::Diagnose { can_stop: None } => {
-            print_answer(get("/status").await, show::status)
+            print_answer(get("/status").await, |status| show::status(status, env.unix_time()))
         }
         CtlCommand::Diagnose { can_stop: Some(node) } => {
             let answer = get(&format!("/status?can-stop={}", utf8_percent_encode(&node, NON_ALPHANUMERIC))).await;
@@ -312,6 +316,12 @@ async fn run<E: Env>(env: &E, nodes: &[String], command: CtlCommand) -> End {
         }
         CtlCommand::Load { file, in_flight, give_up } => {
             on_keys(KeyCommand::Load(Bulk { file: RowsFile::at(&file), in_flight, give_up })).await
+        }
+        CtlCommand::BackupWith(args @ BackupArgs { follow: true, .. }) => {
+            interrupt::until_signal(env, series::follow(env, nodes, &args)).await
+        }
+        CtlCommand::BackupWith(args @ BackupArgs { at: Some(At::Moment(moment)), .. }) => {
+            interrupt::until_signal(env, async { series::verify_moment(env, &args, moment) }).await
         }
         CtlCommand::BackupWith(args @ BackupArgs { keep: Some(keep), .. }) => {
             interrupt::until_signal(env, series::add(env, nodes, &args, keep)).await

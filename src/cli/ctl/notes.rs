@@ -27,6 +27,8 @@ pub(super) const RUNNING: &str = "running";
 pub(super) const BEGUN: &str = "begun.json";
 pub(super) const VERIFIED: &str = "verified.json";
 pub(super) const HEADER: &str = "header.json";
+/// The folder beside those of a series in which each `ctl backup --follow` holds a file.
+pub(super) const FOLLOWING: &str = "following";
 /// The start of the name of a [mark](super::marks).
 pub(super) const READING: &str = "reading-";
 

@@ -8,20 +8,22 @@ use serde_json::json;
 use super::{
     End,
     backup::{open, resolve},
-    dated::date,
+    dated::{Moment, date, moment},
     file, load,
     marks::Marking,
-    series::time_of,
+    series::{Restorable, open_chain, time_of},
     storage::{Formats, Storages},
     tries, usage,
     user::new_token,
 };
 use crate::{
+    api::cluster::Prophet,
     backup::{self, Backup, Preview, RestoreOptions, Restored, Selection},
     cli::{
         out::{self, print_line},
         values,
     },
+    client::tool::Tool,
     env::Env,
     types::KeyRange,
 };
@@ -39,6 +41,10 @@ pub struct RestoreArgs {
     /// name all, the oldest first
     #[arg(required = true, value_name = "DIR")]
     pub(super) dirs: Vec<PathBuf>,
+    /// The moment of a continuous backup to restore: `latest`, or a time with its zone, as 2027-01-04T12:50:00Z. It gives
+    /// the last point up to that time. `ctl backups` shows the periods that can be restored
+    #[arg(long, value_name = "TIME", value_parser = moment)]
+    pub(super) at: Option<Moment>,
     /// Accept a cluster that has keys. The backup's values replace those of the same keys; other keys stay
     #[arg(long)]
     pub(super) overwrite: bool,
@@ -102,12 +108,31 @@ pub(super) async fn restore<E: Env>(env: &E, nodes: &[String], mut args: Restore
         Ok(selection) => selection,
         Err(why) => return usage(why),
     };
+    if args.at.is_some() && args.dirs.len() > 1 {
+        return usage("--at takes one folder or URL: the one that `backup --follow` was given");
+    }
     let storages = match Formats::new(false, None, args.identity.as_deref()) {
         Ok(formats) => Storages::new(env.disk(), formats),
         Err(why) => return usage(&why),
     };
     let restored = async {
-        let backup = open(&Marking::new(&storages), &args.dirs)?;
+        let backup = match args.at {
+            Some(moment) => {
+                let restorable = Restorable::read(&storages, &args.dirs[0])?;
+                let is_whole = selection.is_none() && args.keyspace.is_empty();
+                let target = if is_whole && moment == Moment::Latest {
+                    Some(target_of(env, nodes, Duration::from_secs(args.give_up)).await?)
+                } else {
+                    None
+                };
+                let chain = match target {
+                    Some(target) => restorable.chain_for(moment, target, args.overwrite)?,
+                    None => restorable.chain(moment)?,
+                };
+                open_chain(env, &storages, &chain)?
+            }
+            None => open(&Marking::new(&storages), &args.dirs).inspect(|backup| note_age(env, &storages, backup))?,
+        };
         backup.gaps().iter().for_each(|gap| eprintln!("matrixkv: {gap}"));
         if !args.keyspace.is_empty() {
             let tries = tries(args.in_flight, args.give_up);
@@ -122,7 +147,9 @@ pub(super) async fn restore<E: Env>(env: &E, nodes: &[String], mut args: Restore
             );
         }
         if selection.is_some() && keys > 0 {
-            note_age(env, &storages, &backup);
+            eprintln!(
+                "matrixkv: the keys come back with their old values, also those that were deleted on purpose or have expired since"
+            );
         }
         if selection.is_none() && backup::locks_out(env, nodes, &backup, tries(args.in_flight, args.give_up)).await {
             eprintln!("matrixkv: warning: {LOCKED_OUT}");
@@ -141,17 +168,20 @@ pub(super) async fn restore<E: Env>(env: &E, nodes: &[String], mut args: Restore
     restored.await.unwrap_or_else(|why: String| file::failed(&why))
 }
 
-/// Says that a restore of some keys goes back in time, and how far.
+/// The cluster into which a backup is restored. It waits as the restore does, since that cluster may have just been started.
+async fn target_of<E: Env>(env: &E, nodes: &[String], give_up: Duration) -> Result<u64, String> {
+    let tool = Tool::new(env, nodes, give_up);
+    tool.reach().await.map_err(|error| error.to_string())?;
+    Ok(tool.get::<Prophet>("/prophet").await?.cluster_id)
+}
+
+/// Says how far a restore goes back in time.
 fn note_age(env: &impl Env, storages: &Storages, backup: &Backup) {
     let Some(time) = backup.folders().pop().and_then(|folder| time_of(storages, folder)) else { return };
     let minutes = env.unix_time().saturating_sub(time).as_secs() / 60;
     let age = humantime::format_duration(Duration::from_secs(60 * minutes));
     let age = if minutes == 0 { "less than a minute".into() } else { age.to_string() };
-    eprintln!(
-        "matrixkv: the backup is of {}, {age} ago. Its keys come back with their old values, also those that were deleted \
-         on purpose or have expired since",
-        date(time)
-    );
+    eprintln!("matrixkv: the backup is of {}, {age} ago", date(time));
 }
 
 struct Restore<'a, E> {

@@ -31,7 +31,7 @@ fn rows_of(page: &Page) -> impl Iterator<Item = (&str, Option<u64>)> {
     lines.map(move |(place, line)| (line, ttls.next_if(|(row, _)| *row == place).map(|(_, millis)| *millis)))
 }
 
-fn add_row(text: &mut String, line: &str, millis: Option<u64>) {
+pub(super) fn add_row(text: &mut String, line: &str, millis: Option<u64>) {
     if let Some(millis) = millis {
         writeln!(text, "{TTL}{millis}ms").expect("a string takes all text");
     }

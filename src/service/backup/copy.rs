@@ -38,6 +38,7 @@ use crate::{
     http::export,
     probe::probe,
     types::{ClusterId, ClusterVersion, Instant},
+    wire::CutId,
 };
 
 /// Pauses between two tries, and the number of tries for one shard.
@@ -59,6 +60,8 @@ const BOUNDARIES_TIMEOUT: Duration = Duration::from_secs(3);
 pub enum Moments {
     /// One for all shards, if the cluster has cuts.
     One,
+    /// That of this cut. The backup fails if the cut ends first.
+    Of(CutId),
     /// One for each shard.
     PerShard,
 }
@@ -124,6 +127,7 @@ pub async fn back_up_since<E: Env>(
     probe!(Backups, backup.shards() > 0, "a backup goes on where it has stopped");
     let source = match moments {
         Moments::One => backup.cut.clone().map_or(Source::NextCut, Source::Cut),
+        Moments::Of(cut) => Source::Cut(cut.to_string()),
         Moments::PerShard => Source::Shards,
     };
     let client = Client::with_env(env.clone(), [&nodes[0]]);
@@ -143,6 +147,7 @@ pub async fn back_up_since<E: Env>(
         backup,
         source,
         cuts: 0,
+        is_cut_given: matches!(moments, Moments::Of(_)),
         keep_alive: None,
         on_progress,
     };
@@ -179,6 +184,8 @@ struct Copier<'a, E: Env, P> {
     source: Source,
     /// The cuts that were begun.
     cuts: u32,
+    /// Whether the caller has named the cut, so that no other one will do.
+    is_cut_given: bool,
     /// See [`Self::keep_cut_alive`].
     keep_alive: Option<Raise>,
     on_progress: P,
@@ -268,7 +275,7 @@ impl<'a, E: Env, P: FnMut(Progress<'_>)> Copier<'a, E, P> {
 
     /// Prepares the next try, at another node. Fails if there is to be none.
     async fn back_off(&mut self, trouble: Trouble, tries: &mut Tries) -> Result<(), String> {
-        if matches!(trouble, Trouble::CutIsOver(_)) && self.cuts < CUTS_MAX {
+        if matches!(trouble, Trouble::CutIsOver(_)) && self.may_begin_cut() {
             self.source = Source::NextCut;
             return Ok(());
         }
@@ -281,10 +288,10 @@ impl<'a, E: Env, P: FnMut(Progress<'_>)> Copier<'a, E, P> {
         };
         tries.count += 1;
         tries.errors.insert(self.turn, why.clone());
-        if tries.count == TRIES {
+        if tries.count == if self.is_cut_given { TRIES_IN_CUT } else { TRIES } {
             return Err(self.words(Trouble::Nodes(tries.describe(self.nodes))));
         }
-        if tries.count.is_multiple_of(TRIES_IN_CUT) && self.source.cut().is_some() && self.cuts < CUTS_MAX {
+        if tries.count.is_multiple_of(TRIES_IN_CUT) && self.source.cut().is_some() && self.may_begin_cut() {
             self.source = Source::NextCut;
         }
         if tries.count == 1 && matches!(self.source, Source::NextCut) {
@@ -295,6 +302,10 @@ impl<'a, E: Env, P: FnMut(Progress<'_>)> Copier<'a, E, P> {
         self.turn_to_next_node();
         self.env.sleep(PAUSE).await;
         Ok(())
+    }
+
+    fn may_begin_cut(&self) -> bool {
+        self.cuts < CUTS_MAX && !self.is_cut_given
     }
 
     fn turn_to_next_node(&mut self) {
@@ -310,6 +321,8 @@ impl<'a, E: Env, P: FnMut(Progress<'_>)> Copier<'a, E, P> {
         };
         let keeps = format!("The complete files stay in {folder}; {rest}");
         match trouble {
+            Trouble::CutIsOver(why) | Trouble::Nodes(why) | Trouble::Lost(why) if self.is_cut_given => why,
+            Trouble::Disk(error) if self.is_cut_given => error.to_string(),
             Trouble::CutIsOver(why) => format!("{CUTS_MAX} cuts have ended before the backup did: {why}. {keeps}"),
             Trouble::Nodes(why) => format!("{why}. {keeps}"),
             Trouble::Denied(why) => format!("the backup is refused: {why}"),

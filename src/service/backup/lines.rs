@@ -27,6 +27,13 @@ impl<'a> Lines<'a> {
         Lines { storage, path, piece_bytes, offset: 0, piece: Vec::new(), taken: 0, is_last_piece: false }
     }
 
+    /// Takes the first piece of the file, which the caller has read.
+    pub fn begin_with(&mut self, piece: Vec<u8>) {
+        assert!(self.offset == 0, "a line has been read already");
+        self.is_last_piece = piece.len() < self.piece_bytes;
+        self.piece = piece;
+    }
+
     /// The next line with its line end; empty at the end of the file.
     pub fn next(&mut self) -> io::Result<Vec<u8>> {
         let mut line = Vec::new();

@@ -33,6 +33,7 @@ mod metadata;
 mod outline;
 mod pairs;
 mod parts;
+pub mod points;
 mod reader;
 mod records;
 mod rescued;

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::http::rows;
+use crate::{http::rows, types::KeyRange};
 
 /// Bytes of a key at the most, as nodes have it by default.
 pub const KEY_BYTES_MAX: usize = 4096;
@@ -20,6 +20,20 @@ pub(super) const DELETED: &str = "# deleted ";
 /// A comment of an increment that begins with this has a number of milliseconds and a key. From that key on, up to the
 /// next such comment or the end of the file, the TTLs of unchanged keys are shorter by that time.
 pub(super) const AGED: &str = "# aged ";
+
+/// A comment of a point that begins with this has a range of which no earlier key is left.
+pub(super) const CLEARED: &str = "# cleared ";
+
+pub(super) fn cleared_line(range: &KeyRange) -> String {
+    format!("{CLEARED}{}\t{}\n", rows::escape(&range.start), rows::escape(&range.end))
+}
+
+/// The range whose `ends` follow [`CLEARED`].
+pub(super) fn cleared_range(ends: &str) -> Option<KeyRange> {
+    let (start, end) = ends.split_once('\t')?;
+    Some(KeyRange { start: rows::unescape(start)?, end: rows::unescape(end)? })
+        .filter(|range| range.contains(&range.start))
+}
 
 /// The content of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]

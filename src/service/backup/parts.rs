@@ -26,16 +26,17 @@ use crate::{
     env::Lock,
     etcd_layer::rows::{RESERVATION, RESERVED},
     http::rows::{FIRST_LINE, escape},
+    wire::CutId,
 };
 
 /// The last line begins with this.
-const LAST_LINE: &str = "# end";
+pub(super) const LAST_LINE: &str = "# end";
 /// The cluster's id follows. Older builds wrote no comments between the first line and the last.
 pub(super) const CLUSTER: &str = "# cluster ";
 /// The id of the cut follows, whose moment the rows show.
 const CUT: &str = "# cut ";
 /// [`Metadata`] follows, as JSON.
-const METADATA: &str = "# metadata ";
+pub(super) const METADATA: &str = "# metadata ";
 /// The cluster exported no TTLs.
 const UNTIMED: &str = "# without lifetimes";
 /// The cluster has users, but did not export them.
@@ -96,7 +97,7 @@ pub struct Backup {
     /// The number of keys; in an increment also those that have not changed.
     pub rows: usize,
     /// Those of `rows` that belong to the etcd layer, with the row that reserves its range.
-    etcd_rows: usize,
+    pub(super) etcd_rows: usize,
     pub(super) lacks_etcd_rows: bool,
     /// The bytes of its own files.
     pub bytes: u64,
@@ -251,6 +252,11 @@ impl Backup {
         self.files.len()
     }
 
+    /// The cut that all files show.
+    pub fn cut(&self) -> Option<CutId> {
+        self.cut.as_ref()?.parse().ok()
+    }
+
     /// Whether all files show one moment.
     pub fn is_of_one_moment(&self) -> bool {
         self.cut.is_some()
@@ -300,6 +306,18 @@ impl Backup {
     /// a [`Writer`] there.
     pub(super) fn continued_to(&self, end: String) -> Backup {
         Backup { since: self.since.clone(), end, ..Backup::empty(self.place()) }
+    }
+
+    /// An increment on this backup whose only file is a [run](super::points::Fold) of its points.
+    pub(super) fn run_on(&self, storage: Arc<dyn Storage>, path: PathBuf) -> Backup {
+        Backup {
+            files: vec![path],
+            starts: vec![String::new()],
+            since: Some(Link { digest: self.digest, folder: self.folder.to_string_lossy().into_owned() }),
+            cluster: self.cluster,
+            cut: self.cut.clone(),
+            ..Backup::empty(Place { storage, folder: self.folder.clone() })
+        }
     }
 
     pub(super) fn is_complete(&self) -> bool {

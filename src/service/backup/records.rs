@@ -5,15 +5,16 @@ use std::path::Path;
 
 use super::{
     lines::Lines,
-    pairs::{AGED, DELETED, Entry, PairReader},
+    pairs::{AGED, CLEARED, DELETED, Entry, PairReader, cleared_range},
     parts::damaged,
     storage::Storage,
 };
-use crate::http::rows::unescape;
+use crate::{http::rows::unescape, types::KeyRange};
 
 /// A line of a file.
 pub(super) enum Record<'a> {
     Aged(i64),
+    Cleared(KeyRange),
     Put(Put<'a>),
     Deleted,
 }
@@ -85,6 +86,10 @@ impl<'a> Records<'a> {
     fn parse(&mut self, line: &str, offset: u64) -> Option<Option<(Vec<u8>, Record<'a>)>> {
         if let Some(key) = line.strip_prefix(DELETED) {
             return Some(Some((unescape(key)?, Record::Deleted)));
+        }
+        if let Some(ends) = line.strip_prefix(CLEARED) {
+            let range = cleared_range(ends)?;
+            return Some(Some((range.start.clone(), Record::Cleared(range))));
         }
         if let Some(rest) = line.strip_prefix(AGED) {
             let (millis, key) = rest.split_once("ms ")?;

@@ -6,7 +6,11 @@ use super::{
     parts::{self, Backup},
     records::{Put, Record, Records},
 };
-use crate::http::rows::unescape;
+use crate::{
+    etcd_layer::rows::{RESERVATION, RESERVED},
+    http::rows::unescape,
+    types::KeyRange,
+};
 
 /// Bytes of files that are read ahead. The backups of a chain share them, so a longer chain takes no more memory.
 const READ_AHEAD_BYTES: usize = 2 << 20;
@@ -27,6 +31,8 @@ struct Level<'a> {
     head: Option<(Vec<u8>, Record<'a>)>,
     /// See [`AGED`](super::pairs::AGED).
     aged: i64,
+    /// The last range after [`CLEARED`](super::pairs::CLEARED).
+    cleared: Option<KeyRange>,
 }
 
 /// A position in the keys of a backup.
@@ -47,7 +53,15 @@ impl<'a> Rows<'a> {
             // The full backup has most bytes, and each piece is a request to a remote storage.
             let piece_bytes = if backup.since.is_none() { share.max(READ_AHEAD_BYTES / 2) } else { share };
             let begun = backup.starts.partition_point(|start| unescape(start).is_some_and(|start| *start <= *from));
-            Level { backup, next_file: begun.saturating_sub(1), piece_bytes, records: None, head: None, aged: 0 }
+            Level {
+                backup,
+                next_file: begun.saturating_sub(1),
+                piece_bytes,
+                records: None,
+                head: None,
+                aged: 0,
+                cleared: None,
+            }
         };
         Rows { levels: backup.earlier.iter().chain([backup]).map(level).collect(), from: from.into(), ahead: None }
     }
@@ -120,22 +134,50 @@ impl<'a> Level<'a> {
         while let Some((_, record)) = self.head.take_if(|(next, _)| next == key) {
             match record {
                 Record::Aged(millis) => self.aged = millis,
+                Record::Cleared(range) => self.cleared = Some(range),
                 Record::Put(put) => return Ok(Some(put)),
                 Record::Deleted => return Ok(None),
             }
             self.fill()?;
         }
-        Ok(earlier.map(|put| Put { millis: put.millis.map(|millis| millis.saturating_sub_signed(self.aged)), ..put }))
+        if self.cleared.as_ref().is_some_and(|range| range.contains(key)) {
+            return Ok(None);
+        }
+        // The key is still there, even if the clock of a continuous backup says that its time is over.
+        let aged = |millis: u64| millis.saturating_sub_signed(self.aged).max(1);
+        Ok(earlier.map(|put| Put { millis: put.millis.map(aged), ..put }))
     }
 }
 
 impl Backup {
+    /// Counts the keys of a backup whose files do not tell them.
+    pub(super) fn count_rows(&mut self) -> Result<(), String> {
+        let mut count = 0;
+        let mut etcd_rows = 0;
+        self.for_each_row(|key, entry| {
+            count += 1;
+            if etcd_rows > 0 || key == RESERVED && entry.value == RESERVATION {
+                etcd_rows += 1;
+            }
+        })?;
+        self.rows = count;
+        self.etcd_rows = etcd_rows;
+        Ok(())
+    }
+
+    /// Gives each key with its content to `take`, ascending.
+    pub fn for_each_row(&self, mut take: impl FnMut(Vec<u8>, Entry)) -> Result<(), String> {
+        let mut rows = Rows::new(self, &[]);
+        while let Some((key, entry)) = rows.next_if(|_| true)? {
+            take(key, entry);
+        }
+        Ok(())
+    }
+
     /// Reads all keys as a restore would, without a cluster. [`Self::open`] has checked sums and links before.
     pub fn verify(&self) -> Result<(), String> {
-        let (mut rows, mut count) = (Rows::new(self, &[]), 0);
-        while rows.next_if(|_| true)?.is_some() {
-            count += 1;
-        }
+        let mut count = 0;
+        self.for_each_row(|_, _| count += 1)?;
         if count != self.rows {
             return Err(format!("{} should have {} keys, and gives {count}", self.folder.display(), self.rows));
         }

@@ -26,7 +26,8 @@ use tokio::{
 };
 
 pub use allow_list::{AllowList, Restricted};
-pub(crate) use matrixkv_base::backoff::Backoff;
+#[doc(hidden)]
+pub use matrixkv_base::backoff::Backoff;
 #[doc(hidden)]
 pub use matrixkv_base::disk::{DAMAGED, ReadFault};
 pub use matrixkv_base::disk::{Disk, File, Lock, SharedLock, Space};

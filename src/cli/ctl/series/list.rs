@@ -5,11 +5,9 @@ use std::path::Path;
 use indicatif::BinaryBytes;
 use serde_json::json;
 
-use super::{
-    member::{Member, Survey},
-    run::warn,
-};
+use super::{member::Member, moments::Restorable};
 use crate::{
+    backup::points::Period,
     cli::{
         ctl::{
             End,
@@ -42,11 +40,11 @@ pub(in crate::cli::ctl) fn list(disk: &impl Disk, root: &Path) -> End {
         Ok(root) => root,
         Err(why) => return usage(&why),
     };
-    let members = match Survey::of(&Storages::new(disk, Formats::default()), &root) {
-        Ok(survey) => survey.members,
-        Err(error) => return file::failed(&error.to_string()),
+    let Restorable { members, catalog, .. } = match Restorable::read(&Storages::new(disk, Formats::default()), &root) {
+        Ok(restorable) => restorable,
+        Err(why) => return file::failed(&why),
     };
-    members.iter().filter_map(Member::why_unreadable).for_each(|why| warn(&why));
+    let periods = catalog.periods();
     let mut table = show::table(&["backup", "time", "state", "kind", "keys", "size", "cluster"]);
     let mut objects = Vec::new();
     for member in &members {
@@ -75,11 +73,31 @@ pub(in crate::cli::ctl) fn list(disk: &impl Disk, root: &Path) -> End {
         ]);
     }
     if out::is_json() {
-        out::print(json!({ "backups": objects }));
+        let periods = periods.iter().map(|period| {
+            json!({ "from": date(period.from), "to": date(period.to), "points": period.points, "cluster-id": period.cluster })
+        });
+        out::print(json!({ "backups": objects, "periods": Vec::from_iter(periods) }));
     } else if members.is_empty() {
         print_line!("no folder under {} has a backup", shown(&root));
     } else {
         out::print(table);
+        print_periods(&periods);
     }
     End::Done
+}
+
+fn print_periods(periods: &[Period]) {
+    if periods.is_empty() {
+        return;
+    }
+    let mut table = show::table(&["restorable from", "to", "points", "cluster"]);
+    for period in periods {
+        table.add_row([
+            date(period.from),
+            date(period.to),
+            period.points.to_string(),
+            ClusterId(period.cluster).to_string(),
+        ]);
+    }
+    out::print(format_args!("\n{table}"));
 }

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::origin::Origin;
 use crate::{
-    backup::{Header, Storage, is_file_of_backup},
+    backup::{Header, Storage, is_file_of_backup, points::POINTS},
     cli::ctl::{
         dated::sequence_in,
         notes::{BEGUN, HEADER, READING, RUNNING, VERIFIED},
@@ -27,6 +27,9 @@ pub(super) struct Begun {
     pub name: String,
     /// Seconds since 1970. They are only shown.
     pub time: u64,
+    /// The cluster of a continuous backup. Its points stay in the folder even if its full backup fails.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub follows: Option<u64>,
 }
 
 /// The contents of [`VERIFIED`].
@@ -44,6 +47,9 @@ pub(super) struct Verified {
     pub is_damaged: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<Origin>,
+    /// The cut, if points build on it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cut: Option<String>,
 }
 
 /// A folder with a backup, or with the beginning of one.
@@ -62,6 +68,9 @@ pub(super) struct Member {
     /// Also true if its folder cannot be listed, and may have an increment.
     pub is_increment: bool,
     pub verified: Option<Verified>,
+    /// Whether it has a folder with points, and [their cluster](Begun::follows).
+    pub has_points: bool,
+    pub follows: Option<u64>,
     /// The last change of its file [`RUNNING`], if it has that.
     pub heartbeat: Option<Duration>,
     /// The files by which other commands may hold it, each with its last change.
@@ -123,6 +132,8 @@ impl Member {
         let last_change = files.iter().map(|file| file.modified).chain(heartbeat).max().unwrap_or_default();
         Some(Member {
             sequence: begun.as_ref().and(sequence_in(name)),
+            has_points: entries.iter().any(|entry| entry.name == POINTS),
+            follows: begun.as_ref().and_then(|begun| begun.follows),
             time: begun.map_or(last_change, |begun| Duration::from_secs(begun.time)),
             files: files.len(),
             bytes: files.iter().map(|file| file.bytes).sum(),
@@ -147,7 +158,7 @@ impl Member {
     /// `None` if nothing shows it.
     pub fn cluster(&self) -> Option<u64> {
         let named = self.header.as_ref().and_then(|header| header.cluster);
-        named.or(self.verified.as_ref().map(|verified| verified.cluster))
+        named.or(self.verified.as_ref().map(|verified| verified.cluster)).or(self.follows)
     }
 
     /// Whether a run of this `cluster` has made it, and no command is using it.

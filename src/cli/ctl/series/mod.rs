@@ -1,4 +1,5 @@
-//! A series of dated backups under one folder or URL: `ctl backup --keep` adds one and prunes, and `ctl backups` lists them.
+//! A series of dated backups under one folder or URL: `ctl backup --keep` adds one and prunes, `--follow` adds
+//! [points](crate::backup::points) between them, and `ctl backups` lists them.
 //!
 //! Invariants:
 //! - a run prunes only after it has verified its own backup, and only if that is consistent, unless an earlier run has
@@ -6,29 +7,36 @@
 //! - of two runs that overlap, neither prunes (test `runs_that_overlap_prune_nothing`);
 //! - a backup that its reader has marked is not pruned (test `a_backup_is_not_pruned_while_it_is_read`).
 
+mod follow;
+mod full;
+mod lead;
 mod list;
 mod member;
+mod moments;
 mod origin;
 mod prune;
 mod run;
+mod saved_position;
 
-use std::{io::ErrorKind, path::Path, time::Duration};
+use std::{path::Path, time::Duration};
 
-pub(super) use self::list::list;
+pub(super) use self::{
+    follow::follow,
+    list::list,
+    moments::{Restorable, open_chain, verify_moment},
+};
 use self::{
-    member::{Member, Verified},
-    origin::Origin,
-    run::{Run, Seen, warn},
+    member::Member,
+    run::{Run, Seen, is_full, warn},
 };
 use super::{
     End,
-    backup::{BackupArgs, cluster_of, copy, note_completion, open},
+    backup::{BackupArgs, cluster_of, copy, open},
     file,
-    notes::{VERIFIED, write_note},
     storage::{Storages, place},
     usage,
 };
-use crate::{cli::out::print_line, env::Env};
+use crate::env::Env;
 
 /// Adds a backup to the series that `args` name, and keeps the last `keep`.
 pub(super) async fn add<E: Env>(env: &E, nodes: &[String], args: &BackupArgs, keep: u32) -> End {
@@ -55,10 +63,6 @@ pub(super) fn time_of(storages: &Storages, folder: &Path) -> Option<Duration> {
     Some(Member::read(storages, folder.parent()?, folder.file_name()?.to_str()?)?.time)
 }
 
-fn is_full(kind: ErrorKind) -> bool {
-    matches!(kind, ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
-}
-
 async fn copy_and_prune<E: Env>(
     env: &E,
     nodes: &[String],
@@ -74,13 +78,13 @@ async fn copy_and_prune<E: Env>(
     };
     let cluster = cluster_of(env, nodes).await;
     // The pruning that an earlier run has missed. The backups that stay are as many and as sound as after any other.
-    let catch_up = |run: &Run<'_>, seen: &Seen| {
+    let catch_up = |run: &Run, seen: &Seen| {
         if let Some(cluster) = cluster.filter(|_| !args.per_shard) {
             run.prune(seen, cluster, keep).unwrap_or_else(|why| warn(&why));
         }
     };
     if let Some(cluster) = cluster {
-        find_copies(env, nodes, &mut run, cluster).await;
+        run.find_copies(env, nodes, cluster).await;
         if let Ok(seen) = run.look()
             && (run.clear_remains(&seen, cluster) || begun.is_err())
         {
@@ -106,7 +110,7 @@ async fn copy_and_prune<E: Env>(
             }
         }
     }
-    if let Err((why, obstacle)) = copy(env, nodes, storages, &run.folder(), base.as_ref(), args).await {
+    if let Err((why, obstacle)) = copy(env, nodes, storages, &run.folder(), base.as_ref(), args.moments(), args).await {
         if let Ok(seen) = &before
             && obstacle.is_some_and(is_full)
         {
@@ -118,12 +122,9 @@ async fn copy_and_prune<E: Env>(
     let verified = run.verify(&run.folder())?;
     if cluster.is_none() {
         // The cluster has begun to answer during the copy. Its time of the last backup must not be that of this one yet.
-        find_copies(env, nodes, &mut run, verified.cluster).await;
+        run.find_copies(env, nodes, verified.cluster).await;
     }
-    note_completion(env, nodes).await;
-    let verified = Verified { origin: Origin::of(env, nodes).await, ..verified };
-    write_note(storages, &run.folder().join(VERIFIED), &verified).map_err(|error| error.to_string())?;
-    print_line!("the backup is sound");
+    run.note_verified(env, nodes, verified.clone()).await?;
     if !verified.consistent {
         eprintln!("matrixkv: nothing is pruned, since only a consistent backup counts");
         return Ok(());
@@ -131,14 +132,4 @@ async fn copy_and_prune<E: Env>(
     before
         .and_then(|before| run.prune(&before, verified.cluster, keep))
         .map_err(|why| format!("pruning has failed: {why}"))
-}
-
-async fn find_copies<E: Env>(env: &E, nodes: &[String], run: &mut Run<'_>, cluster: u64) {
-    if let Some(origin) = Origin::of(env, nodes).await
-        && let Ok(seen) = run.look()
-    {
-        let of_cluster = seen.members.iter().filter(|member| member.cluster() == Some(cluster));
-        let origins = of_cluster.filter_map(|member| Some((&member.name, member.verified.as_ref()?.origin.as_ref()?)));
-        run.of_copies = origin.backups_of_copies(env, cluster, &Vec::from_iter(origins)).await;
-    }
 }

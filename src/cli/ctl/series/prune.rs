@@ -3,11 +3,14 @@
 //! Invariant: a folder is removed only if a run has made it, it has no file of another cluster or of a copy, nobody reads it,
 //! N later backups count, and no backup that stays needs it (test `only_old_backups_of_runs_that_nothing_needs_are_pruned`).
 
-use std::{io, path::Path};
+use std::{io, path::Path, time::Duration};
 
 use super::member::Member;
 use crate::{
-    backup::{Storage, is_made_by_backup},
+    backup::{
+        Storage, is_made_by_backup,
+        points::{POINTS, is_made_by_recorder},
+    },
     cli::ctl::{
         notes::{BEGUN, HEADER, READING, RUNNING, VERIFIED, unfinished},
         storage::Storages,
@@ -67,18 +70,44 @@ pub(super) fn warnings(members: &[Member], cluster: u64) -> Vec<String> {
     warnings
 }
 
-/// Removes the files that a run and its backup have made in `folder`, and the folder if it has no others.
+/// The number of backups to keep so that there are `keep`, and so that the points of the last `keep` days can be restored.
+pub(super) fn count_for_days(members: &[Member], cluster: u64, keep: usize, now: Duration) -> usize {
+    let since = now.saturating_sub(Duration::from_secs(keep as u64 * 86_400));
+    let later = members.iter().filter(|member| member.counts(members, cluster) && member.time > since);
+    // The points before the first of these build on one more.
+    keep.max(later.count() + 1)
+}
+
+/// Removes the files of the backup in `folder`. The last file goes first, so the rest never looks complete.
+pub(super) fn remove_rows(storages: &Storages, folder: &Path) -> io::Result<()> {
+    remove_files(storages, folder, is_made_by_backup)
+}
+
+fn remove_files(storages: &Storages, folder: &Path, is_own: fn(&str) -> bool) -> io::Result<()> {
+    storages
+        .names(folder)?
+        .iter()
+        .rev()
+        .filter(|name| is_own(name))
+        .try_for_each(|name| storages.remove_file(&folder.join(name)))
+}
+
+/// Removes the files that a run, its backup and its points have made in `folder`, and the folder if it has no others.
 pub(super) fn remove(storages: &Storages, folder: &Path) -> io::Result<()> {
+    remove_rows(storages, folder)?;
     let names = storages.names(folder)?;
-    // The last file goes first, so the rest never looks complete. `BEGUN` goes last, so the next run removes the rest.
-    let of_backup = names.iter().rev().filter(|name| is_made_by_backup(name) || name.starts_with(READING));
-    let of_backup = of_backup.map(|name| folder.join(name));
+    if names.iter().any(|name| name == POINTS) {
+        remove_files(storages, &folder.join(POINTS), is_made_by_recorder)?;
+        storages.remove_empty_folder(&folder.join(POINTS));
+    }
+    let marks = names.iter().filter(|name| name.starts_with(READING)).map(|name| folder.join(name));
+    // `BEGUN` goes last, so the next run removes the rest.
     let notes = [VERIFIED, HEADER, RUNNING, BEGUN].map(|name| folder.join(name));
     let notes = notes
         .into_iter()
         .flat_map(|path| [unfinished(&path), path])
         .filter(|path| names.iter().any(|name| path.ends_with(name)));
-    for path in of_backup.chain(notes) {
+    for path in marks.chain(notes) {
         storages.remove_file(&path)?;
     }
     storages.remove_empty_folder(folder);
@@ -87,8 +116,6 @@ pub(super) fn remove(storages: &Storages, folder: &Path) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
     use crate::{
         backup::{Header, Link},
@@ -139,6 +166,18 @@ mod tests {
         let unreadable = Member { header: None, verified: None, ..full(2) };
         let empty = Member { files: 0, header: None, verified: None, ..full(3) };
         assert_eq!(pruned(&[foreign, unreadable, empty, full(4)], 1), "3");
+    }
+
+    #[test]
+    fn a_continuous_backup_keeps_its_days_and_the_points_between_its_backups() {
+        let on_day = |sequence, day: u64| Member { time: Duration::from_secs(day * 86_400), ..full(sequence) };
+        let only_points =
+            |sequence| Member { files: 0, header: None, verified: None, has_points: true, ..full(sequence) };
+        let members = [on_day(1, 1), only_points(2), on_day(3, 2), only_points(4), on_day(5, 9), on_day(6, 9)];
+        let on = |day: u64, keep| {
+            pruned(&members, count_for_days(&members, CLUSTER, keep, Duration::from_secs(day * 86_400)))
+        };
+        assert_eq!([on(9, 1), on(9, 8), on(11, 1), on(99, 3)], ["2 1", "", "5 4 3 2 1", "2 1"]);
     }
 
     #[test]

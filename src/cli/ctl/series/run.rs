@@ -9,13 +9,14 @@ use std::{
 
 use super::{
     member::{Begun, Member, Survey, Verified},
+    origin::Origin,
     prune,
 };
 use crate::{
-    backup::{LOCK, Storage, is_file_of_backup},
+    backup::{LOCK, Storage, is_file_of_backup, points::POINTS},
     cli::{
         ctl::{
-            backup::{open, shown},
+            backup::{note_completion, open, shown},
             dated::{name_for, sequence_in},
             notes::{BEGUN, RUNNING, VERIFIED, write_note},
             storage::{NO_KEY, Storages},
@@ -27,14 +28,16 @@ use crate::{
 };
 
 /// One call of `ctl backup --keep`. Other runs see it from [`Self::begin`] until it is dropped.
-pub(super) struct Run<'a> {
-    storages: &'a Storages,
-    root: &'a Path,
+pub(super) struct Run {
+    storages: Storages,
+    root: PathBuf,
     name: String,
     time: Duration,
     hold: Option<Box<dyn Send>>,
+    /// The cluster whose points it will have.
+    pub follows: Option<u64>,
     /// The names of the backups that a [copy](super::origin) of the cluster has made.
-    pub of_copies: BTreeSet<String>,
+    of_copies: BTreeSet<String>,
 }
 
 /// The series as a run has seen it.
@@ -49,9 +52,13 @@ pub(super) fn warn(why: &dyn std::fmt::Display) {
     eprintln!("matrixkv: warning: {}", printable(&why.to_string()));
 }
 
-impl<'a> Run<'a> {
+pub(super) fn is_full(kind: ErrorKind) -> bool {
+    matches!(kind, ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
+}
+
+impl Run {
     /// The next run under `root`. It writes nothing yet.
-    pub fn next(env: &impl Env, storages: &'a Storages, root: &'a Path) -> io::Result<Run<'a>> {
+    pub fn next(env: &impl Env, storages: &Storages, root: &Path) -> io::Result<Run> {
         let names = match storages.names(root) {
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
             names => names?,
@@ -63,7 +70,26 @@ impl<'a> Run<'a> {
         let last = names.iter().filter_map(|name| sequence_in(name)).max().unwrap_or_default();
         let time = env.unix_time();
         let name = name_for(last.saturating_add(1), time, env.rng().id() as u16);
-        Ok(Run { storages, root, name, time, hold: None, of_copies: BTreeSet::new() })
+        Ok(Run::named(storages, root, name, time))
+    }
+
+    fn named(storages: &Storages, root: &Path, name: String, time: Duration) -> Run {
+        Run {
+            storages: storages.clone(),
+            root: root.into(),
+            name,
+            time,
+            hold: None,
+            follows: None,
+            of_copies: BTreeSet::new(),
+        }
+    }
+
+    /// Takes the folder of an earlier run, to add points to it.
+    pub fn resume(storages: &Storages, root: &Path, member: &Member) -> io::Result<Run> {
+        let mut run = Run::named(storages, root, member.name.clone(), member.time);
+        run.hold = Some(storages.hold(&run.folder().join(RUNNING))?);
+        Ok(run)
     }
 
     /// Makes its folder. The call can be repeated after a failure.
@@ -71,8 +97,8 @@ impl<'a> Run<'a> {
         if self.hold.is_none() {
             self.hold = Some(self.storages.hold(&self.folder().join(RUNNING))?);
         }
-        let begun = Begun { name: self.name.clone(), time: self.time.as_secs() };
-        write_note(self.storages, &self.folder().join(BEGUN), &begun)
+        let begun = Begun { name: self.name.clone(), time: self.time.as_secs(), follows: self.follows };
+        write_note(&self.storages, &self.folder().join(BEGUN), &begun)
     }
 
     pub fn folder(&self) -> PathBuf {
@@ -81,7 +107,7 @@ impl<'a> Run<'a> {
 
     pub fn look(&self) -> Result<Seen, String> {
         let Survey { mut members, has_met_removal } =
-            Survey::of(self.storages, self.root).map_err(|error| error.to_string())?;
+            Survey::of(&self.storages, &self.root).map_err(|error| error.to_string())?;
         let own = members.iter().find(|member| member.name == self.name);
         let now = own.and_then(|own| own.heartbeat).unwrap_or_default();
         for member in &mut members {
@@ -107,7 +133,7 @@ impl<'a> Run<'a> {
 
     /// Reads the backup in `folder` back from its storage, with its chain.
     pub fn verify(&self, folder: &Path) -> Result<Verified, String> {
-        let backup = open(self.storages, [&folder.to_owned()])?;
+        let backup = open(&self.storages, [&folder.to_owned()])?;
         backup.verify()?;
         // A listing shows the stored bytes, which are fewer if the files are compressed.
         let entries = self.storages.entries(folder).map_err(|error| error.to_string())?;
@@ -120,6 +146,7 @@ impl<'a> Run<'a> {
             consistent: backup.is_of_one_moment(),
             is_damaged: false,
             origin: None,
+            cut: backup.cut().filter(|_| entries.iter().any(|entry| entry.name == POINTS)).map(|cut| cut.to_string()),
         })
     }
 
@@ -127,12 +154,12 @@ impl<'a> Run<'a> {
     pub fn note_damage(&self, members: &[Member], cluster: u64) {
         for member in members.iter().filter(|member| member.counts(members, cluster)) {
             let folder = self.root.join(&member.name);
-            let is_damaged = matches!(self.storages.observe(|| open(self.storages, [&folder])), (Err(_), None));
+            let is_damaged = matches!(self.storages.observe(|| open(&self.storages, [&folder])), (Err(_), None));
             if let Some(verified) = member.verified.clone().filter(|_| is_damaged) {
                 // Without the note the backup counts no more either.
                 let path = folder.join(VERIFIED);
                 let damaged = Verified { is_damaged: true, ..verified };
-                let noted = self.storages.remove_file(&path).and_then(|()| write_note(self.storages, &path, &damaged));
+                let noted = self.storages.remove_file(&path).and_then(|()| write_note(&self.storages, &path, &damaged));
                 noted.unwrap_or_else(|error| warn(&error));
             }
         }
@@ -148,7 +175,10 @@ impl<'a> Run<'a> {
         let members = &seen.members;
         let earlier = members.iter().filter(|member| member.name != self.name && member.may_be_pruned(cluster));
         let mut has_found = earlier.clone().next_back().is_some_and(|last| last.heartbeat.is_some());
-        for member in earlier.filter(|member| member.verified.is_none() && member.error.is_none()) {
+        let is_cleared = |member: &Member| member.has_points && member.files == 0;
+        for member in
+            earlier.filter(|member| member.verified.is_none() && member.error.is_none() && !is_cleared(member))
+        {
             has_found = true;
             let folder = self.root.join(&member.name);
             // The lock keeps out a `ctl backup` that continues this folder by hand.
@@ -156,13 +186,19 @@ impl<'a> Run<'a> {
             let is_needed = members.iter().any(|other| other.needs(member));
             let has_sound_one = members.iter().any(|other| other.counts(members, cluster));
             let cleared = match self.storages.observe(|| self.verify(&folder)) {
-                (Ok(verified), _) => write_note(self.storages, &folder.join(VERIFIED), &verified),
+                (Ok(verified), _) => write_note(&self.storages, &folder.join(VERIFIED), &verified),
                 // Without the key nothing shows whether an encrypted backup is complete.
                 (Err(_), obstacle)
                     if !is_needed && (obstacle.is_none() || obstacle == Some(NO_KEY) && has_sound_one) =>
                 {
-                    prune::remove(self.storages, &folder)
-                        .map(|()| eprintln!("matrixkv: {} is removed, since its run has ended early", shown(&folder)))
+                    // Its points build on those of the folder before, and later ones build on them.
+                    let (removed, what) = match member.has_points {
+                        true => (prune::remove_rows(&self.storages, &folder), "the full backup in "),
+                        false => (prune::remove(&self.storages, &folder), ""),
+                    };
+                    removed.map(|()| {
+                        eprintln!("matrixkv: {what}{} is removed, since its run has ended early", shown(&folder))
+                    })
                 }
                 (Err(why), _) => Err(io::Error::other(why)),
             };
@@ -187,26 +223,48 @@ impl<'a> Run<'a> {
         for member in prune::surplus(&after.members, cluster, keep)? {
             let folder = self.root.join(&member.name);
             // A reader may have come while the later backups were removed. It may need any of the earlier ones too.
-            if Member::read(self.storages, self.root, &member.name).is_some_and(|now| self.is_in_use(&now, after.now)) {
+            if Member::read(&self.storages, &self.root, &member.name).is_some_and(|now| self.is_in_use(&now, after.now))
+            {
                 eprintln!("matrixkv: pruning ends for now, since {} is being read", shown(&folder));
                 break;
             }
-            prune::remove(self.storages, &folder).map_err(|error| error.to_string())?;
+            prune::remove(&self.storages, &folder).map_err(|error| error.to_string())?;
             print_line!("{} is pruned", shown(&folder));
         }
         Ok(())
     }
 
+    /// Finds the backups that a [copy](super::origin) of this `cluster` has made.
+    pub async fn find_copies<E: Env>(&mut self, env: &E, nodes: &[String], cluster: u64) {
+        if let Some(origin) = Origin::of(env, nodes).await
+            && let Ok(seen) = self.look()
+        {
+            let of_cluster = seen.members.iter().filter(|member| member.cluster() == Some(cluster));
+            let origins =
+                of_cluster.filter_map(|member| Some((&member.name, member.verified.as_ref()?.origin.as_ref()?)));
+            self.of_copies = origin.backups_of_copies(env, cluster, &Vec::from_iter(origins)).await;
+        }
+    }
+
+    /// Tells the cluster and the series that the backup of this run is `verified`.
+    pub async fn note_verified<E: Env>(&self, env: &E, nodes: &[String], verified: Verified) -> Result<(), String> {
+        note_completion(env, nodes).await;
+        let verified = Verified { origin: Origin::of(env, nodes).await, ..verified };
+        write_note(&self.storages, &self.folder().join(VERIFIED), &verified).map_err(|error| error.to_string())?;
+        print_line!("the backup is sound");
+        Ok(())
+    }
+
     /// Otherwise a cluster that refuses every night would leave a folder each time.
     fn remove_if_empty(&self) -> io::Result<()> {
-        if self.storages.names(&self.folder())?.iter().any(|name| is_file_of_backup(name)) {
+        if self.storages.names(&self.folder())?.iter().any(|name| is_file_of_backup(name) || name == POINTS) {
             return Ok(());
         }
-        prune::remove(self.storages, &self.folder())
+        prune::remove(&self.storages, &self.folder())
     }
 }
 
-impl Drop for Run<'_> {
+impl Drop for Run {
     fn drop(&mut self) {
         // The hold ends first, or its heartbeat would write the file again. A file that stays soon counts as stale.
         if self.hold.take().is_some() {

@@ -11,6 +11,7 @@ mod format;
 mod obstacle;
 mod place;
 mod s3;
+mod scratch;
 
 use std::{
     fs,
@@ -25,11 +26,12 @@ pub(super) use self::{
     format::{Formats, NO_KEY},
     place::place,
     s3::MUST_WRITE_AGAIN,
+    scratch::Scratch,
 };
 use self::{obstacle::Obstacle, place::is_in_s3, s3::S3};
 use super::interrupt;
 use crate::{
-    backup::{NewFile, Storage, is_file_of_backup},
+    backup::{NewFile, Storage, is_file_of_backup, points::is_point},
     env::{Disk, Lock},
 };
 
@@ -101,8 +103,13 @@ impl Storages {
     /// Creates the file at `path` and its folder, and shows other processes that this one lives until the result is
     /// dropped. A disk has a lock for that. In S3 the file is written again and again.
     pub fn hold(&self, path: &Path) -> io::Result<Box<dyn Send>> {
+        self.hold_with_heartbeat(path, s3::HEARTBEAT_INTERVAL)
+    }
+
+    /// As [`Self::hold`], where S3 gets the file at this `interval`.
+    pub fn hold_with_heartbeat(&self, path: &Path, interval: Duration) -> io::Result<Box<dyn Send>> {
         if is_in_s3(path) {
-            return Ok(Box::new(self.s3.keep_fresh(path)?));
+            return Ok(Box::new(self.s3.keep_fresh(path, interval)?));
         }
         Ok(Box::new(self.disk.lock_folder(path, &|_| true)?))
     }
@@ -158,7 +165,7 @@ fn local_entries(folder: &Path) -> io::Result<Vec<Entry>> {
 
 /// Whether `path` names a file with rows, which has a [format](Formats).
 fn has_rows(path: &Path) -> bool {
-    path.file_name().is_some_and(|name| is_file_of_backup(&name.to_string_lossy()))
+    path.file_name().and_then(|name| name.to_str()).is_some_and(|name| is_file_of_backup(name) || is_point(name))
 }
 
 impl Storage for Storages {

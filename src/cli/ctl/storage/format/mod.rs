@@ -43,6 +43,21 @@ struct Seen {
     readers: VecDeque<(PathBuf, Reader)>,
 }
 
+impl Seen {
+    fn take(&mut self, path: &Path) -> (Option<Format>, Option<Reader>) {
+        let kept = self.readers.iter().position(|(open, _)| open == path).and_then(|place| self.readers.remove(place));
+        (self.formats.remove(path), kept.map(|(_, reader)| reader))
+    }
+
+    fn put_back(&mut self, path: &Path, format: Format, reader: Option<Reader>) {
+        self.formats.insert(path.into(), format);
+        self.readers.extend(reader.map(|reader| (path.into(), reader)));
+        if self.readers.len() > READERS_MAX {
+            self.readers.pop_front();
+        }
+    }
+}
+
 enum Format {
     Plain,
     Compressed { is_encrypted: bool, index: Index },
@@ -80,9 +95,7 @@ impl Formats {
 
     /// Forgets a file that is removed, since another one may get its name.
     pub(super) fn forget(&self, path: &Path) {
-        let mut seen = self.seen();
-        seen.formats.remove(path);
-        seen.readers.retain(|(open, _)| open != path);
+        self.seen().take(path);
     }
 
     pub(super) fn is_encrypted(storage: &dyn Storage, path: &Path) -> io::Result<bool> {
@@ -97,31 +110,31 @@ impl Formats {
         offset: u64,
         bytes: usize,
     ) -> io::Result<Vec<u8>> {
-        let mut seen = self.seen();
-        let Seen { formats, readers } = &mut *seen;
+        // Other threads read other files meanwhile, so no lock is held while the storage is asked.
+        let (known, kept) = self.seen().take(path);
         // The first read of a file begins at its start, so it shows the format without a further request.
         let mut start = Vec::new();
-        if !formats.contains_key(path) {
-            start = storage.read_piece(path, 0, bytes.max(START_OF_AGE.len()))?;
-            formats.insert(path.into(), Format::of(&start));
-        }
-        let Some(Format::Compressed { is_encrypted, index }) = formats.get_mut(path) else {
+        let mut format = match known {
+            Some(format) => format,
+            None => {
+                start = storage.read_piece(path, 0, bytes.max(START_OF_AGE.len()))?;
+                Format::of(&start)
+            }
+        };
+        let Format::Compressed { is_encrypted, index } = &mut format else {
+            self.seen().put_back(path, format, None);
             if offset == 0 && !start.is_empty() {
                 start.truncate(bytes);
                 return Ok(start);
             }
             return storage.read_piece(path, offset, bytes);
         };
-        let kept = readers.iter().position(|(open, _)| open == path).and_then(|place| readers.remove(place));
         let mut reader = match kept {
-            Some((_, reader)) => reader,
+            Some(reader) => reader,
             None => self.open(Stored::new(storage, path, start), *is_encrypted, path)?,
         };
         let text = reader.read(index, offset, bytes).map_err(|error| name_damage(path, error))?;
-        if readers.len() == READERS_MAX {
-            readers.pop_front();
-        }
-        readers.push_back((path.into(), reader));
+        self.seen().put_back(path, format, Some(reader));
         Ok(text)
     }
 

@@ -77,7 +77,8 @@ pub(super) struct Client {
     pub bucket: Bucket,
     credentials: Credentials,
     env: RealEnv,
-    idle: Mutex<Option<Connection>>,
+    /// As many as there have been requests at once.
+    idle: Mutex<Vec<Connection>>,
     was_answered: AtomicBool,
 }
 
@@ -128,7 +129,7 @@ impl Client {
         let address = format!("{host}:{}", url.port_or_known_default().expect("its scheme is HTTP or HTTPS"));
         // The signature covers this header, without a default port.
         let host_header = if url.port().is_some() { address.clone() } else { host.into() };
-        let kept = self.idle.lock().expect("no holder panics").take().filter(|connection| !connection.is_closed());
+        let kept = self.idle.lock().expect("no holder panics").pop().filter(|connection| !connection.is_closed());
         let timeout = request.timeout;
         // A bucket with Object Lock refuses a write without a checksum. Unlike the newer kinds, all servers know this one.
         let checksum = (method == "PUT").then(|| BASE64_STANDARD.encode(Md5::digest(&request.body)));
@@ -167,7 +168,7 @@ impl Client {
             }
             None => return Err(Failure::Unanswered(format!("the timeout of {timeout:?} has passed"))),
         };
-        *self.idle.lock().expect("no holder panics") = Some(connection);
+        self.idle.lock().expect("no holder panics").push(connection);
         self.was_answered.store(true, Ordering::Relaxed);
         let has_error = method == "POST" && String::from_utf8_lossy(answer.body()).contains("<Error");
         if answer.status().is_success() && !has_error {

@@ -30,8 +30,8 @@ use crate::{
     env::Lock,
 };
 
-/// The interval at which a [`Heartbeat`] writes its object.
-const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
+/// The usual interval at which a [`Heartbeat`] writes its object.
+pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 /// The process of a heartbeat that is so old has ended. This time is longer than the retries of any request.
 pub(super) const STALE_AFTER: Duration = Duration::from_secs(180);
 
@@ -148,12 +148,12 @@ impl S3 {
     }
 
     /// Writes an empty object at `path`, now and until the result is dropped.
-    pub fn keep_fresh(&self, path: &Path) -> io::Result<Heartbeat> {
+    pub fn keep_fresh(&self, path: &Path, interval: Duration) -> io::Result<Heartbeat> {
         let object = self.object(path)?;
         object.write_empty(true).map_err(|failure| object.error("write", &failure))?;
         let (stop, stopped) = mpsc::channel();
         let thread = thread::spawn(move || {
-            while stopped.recv_timeout(HEARTBEAT_INTERVAL).is_err() {
+            while stopped.recv_timeout(interval).is_err() {
                 let _ = object.write_empty(false);
             }
         });

@@ -1,0 +1,246 @@
+//! The points of a series and their links, as the names of their files show them. So a listing tells the restorable periods,
+//! without a key and without a download.
+
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+    time::{Duration, SystemTime},
+};
+
+use super::POINTS;
+use crate::wire::CutId;
+
+const EXTENSION: &str = ".point";
+/// In a name, in place of the cut of the point before.
+const NO_LINK: &str = "first";
+/// A longer time between two points ends a period. The earlier point says little about most of that time.
+const GAP_MAX: Duration = Duration::from_secs(30);
+
+/// A file with the changes between two cuts.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Point {
+    /// The folder of the full backup beside which it lies.
+    pub folder: PathBuf,
+    /// One more than that of the point before. An upload without an answer may leave two points with one number.
+    pub number: u64,
+    /// Whole seconds since 1970, not before its cut.
+    pub time: Duration,
+    /// The cut that it shows.
+    pub cut: CutId,
+    /// The cut of the point before; `None` if the changes before this point are not known.
+    pub since: Option<CutId>,
+}
+
+/// Whether `name` is that of a point's file.
+pub fn is_point(name: &str) -> bool {
+    Point::named(Path::new(""), name).is_some()
+}
+
+impl Point {
+    /// The point with this name in the folder of a full backup.
+    pub fn named(folder: &Path, name: &str) -> Option<Point> {
+        let [number, time, cut, since] = name.strip_suffix(EXTENSION)?.split('-').collect::<Vec<_>>()[..] else {
+            return None;
+        };
+        let [year, month, day_and_hour, minute, second] =
+            [0..4, 4..6, 6..11, 11..13, 13..16].map(|part| time.get(part));
+        let time = humantime::parse_rfc3339(&format!("{}-{}-{}:{}:{}", year?, month?, day_and_hour?, minute?, second?));
+        let point = Point {
+            folder: folder.into(),
+            number: number.parse().ok()?,
+            time: time.ok()?.duration_since(SystemTime::UNIX_EPOCH).ok()?,
+            cut: cut.parse().ok()?,
+            since: if since == NO_LINK { None } else { Some(since.parse().ok()?) },
+        };
+        Some(point).filter(|point| point.name() == name)
+    }
+
+    /// `NUMBER-TIME-CUT-SINCE.point`.
+    pub fn name(&self) -> String {
+        let since = self.since.map_or(NO_LINK.into(), |cut| cut.to_string());
+        format!("{:09}-{}-{}-{since}{EXTENSION}", self.number, self.date().replace(['-', ':'], ""), self.cut)
+    }
+
+    /// Its time in the form of RFC 3339.
+    pub fn date(&self) -> String {
+        humantime::format_rfc3339_seconds(SystemTime::UNIX_EPOCH + self.time).to_string()
+    }
+
+    /// The path of its file.
+    pub fn path(&self) -> PathBuf {
+        self.folder.join(POINTS).join(self.name())
+    }
+}
+
+/// A complete full backup, at which chains of points begin.
+#[derive(Clone, Copy, Debug)]
+pub struct Root {
+    /// Its cut, which a point in its folder shares.
+    pub cut: CutId,
+    /// The number of its cluster.
+    pub cluster: u64,
+}
+
+/// A point that can be restored.
+#[derive(Clone, Copy)]
+struct Restorable {
+    /// The place of the point before it; `None` if it shares its cut with a full backup.
+    before: Option<usize>,
+    cluster: u64,
+}
+
+/// The points from one that shares its cut with a full backup up to the one that is restored.
+#[derive(Clone, Debug)]
+pub struct Chain {
+    /// At least one.
+    pub points: Vec<Point>,
+    /// The number of their cluster.
+    pub cluster: u64,
+}
+
+impl Chain {
+    /// The point that is restored.
+    pub fn last(&self) -> &Point {
+        self.points.last().expect("a chain has a point")
+    }
+}
+
+/// A time of which each moment can be restored, to within the interval of the points.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Period {
+    /// The times of its first and its last point.
+    pub from: Duration,
+    /// See [`Self::from`].
+    pub to: Duration,
+    /// The number of its points.
+    pub points: usize,
+    /// The number of its cluster.
+    pub cluster: u64,
+}
+
+/// All points of a series.
+pub struct Catalog {
+    /// In the order in which they were made.
+    points: Vec<(Point, Option<Restorable>)>,
+}
+
+impl Catalog {
+    /// `roots` has the complete full backups by their folders.
+    pub fn new(mut points: Vec<Point>, roots: &BTreeMap<PathBuf, Root>) -> Catalog {
+        points.sort_by_key(|point| (point.number, point.time));
+        // The id of a cut is too short to be unique among the points of a week.
+        let mut places: BTreeMap<(u64, CutId), (usize, u64)> = BTreeMap::new();
+        let mut catalog = Catalog { points: Vec::new() };
+        for (place, point) in points.into_iter().enumerate() {
+            let root = roots.get(&point.folder).filter(|root| root.cut == point.cut);
+            let before = point.number.checked_sub(1).zip(point.since).and_then(|link| places.get(&link));
+            let restorable = match (root, before) {
+                (Some(root), _) => Some(Restorable { before: None, cluster: root.cluster }),
+                (None, Some(&(before, cluster))) => Some(Restorable { before: Some(before), cluster }),
+                (None, None) => None,
+            };
+            if let Some(Restorable { cluster, .. }) = restorable {
+                places.insert((point.number, point.cut), (place, cluster));
+            }
+            catalog.points.push((point, restorable));
+        }
+        catalog
+    }
+
+    /// The point that was made last, and its cluster if it can be restored.
+    pub fn newest(&self) -> Option<(&Point, Option<u64>)> {
+        self.points.last().map(|(point, restorable)| (point, restorable.map(|restorable| restorable.cluster)))
+    }
+
+    fn restorable(&self) -> impl DoubleEndedIterator<Item = (usize, &Point, u64)> {
+        let all = self.points.iter().enumerate();
+        all.filter_map(|(place, (point, restorable))| Some((place, point, restorable.as_ref()?.cluster)))
+    }
+
+    /// In the order in which they were recorded. A clock that was set back begins a new period.
+    pub fn periods(&self) -> Vec<Period> {
+        let mut periods: Vec<Period> = Vec::new();
+        for (_, &Point { time, .. }, cluster) in self.restorable() {
+            match periods.last_mut() {
+                Some(last) if last.cluster == cluster && (last.to..=last.to + GAP_MAX).contains(&time) => {
+                    last.to = time;
+                    last.points += 1;
+                }
+                _ => periods.push(Period { from: time, to: time, points: 1, cluster }),
+            }
+        }
+        periods
+    }
+
+    /// The chain of the last point that can be restored, among those whose cluster `is_wanted`.
+    pub fn latest(&self, is_wanted: impl Fn(u64) -> bool) -> Option<Chain> {
+        self.restorable().rfind(|(.., cluster)| is_wanted(*cluster)).map(|(place, ..)| self.chain(place))
+    }
+
+    /// The chain of the last point up to `time`; `None` if that time is in no period.
+    pub fn at(&self, time: Duration) -> Option<Chain> {
+        let period = self.periods().into_iter().find(|period| (period.from..=period.to).contains(&time))?;
+        let earlier = self.restorable().filter(|(_, point, cluster)| point.time <= time && *cluster == period.cluster);
+        earlier.max_by_key(|(_, point, _)| point.time).map(|(place, ..)| self.chain(place))
+    }
+
+    fn chain(&self, last: usize) -> Chain {
+        let link = |place: usize| self.points[place].1.expect("the points of a chain can be restored");
+        let places = std::iter::successors(Some(last), |place| link(*place).before);
+        let mut points = Vec::from_iter(places.map(|place| self.points[place].0.clone()));
+        points.reverse();
+        Chain { points, cluster: link(last).cluster }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each point has a folder, a number, a time, a cut, and the cut before it or zero. `roots` have a folder and a cut.
+    fn catalog(points: &[(&str, u64, u64, u64, u64)], roots: &[(&str, u64)]) -> Catalog {
+        let points = points.iter().map(|&(folder, number, time, cut, since)| Point {
+            folder: folder.into(),
+            number,
+            time: Duration::from_secs(time),
+            cut: CutId(cut),
+            since: Some(CutId(since)).filter(|_| since > 0),
+        });
+        let roots = roots.iter().map(|&(folder, cut)| (folder.into(), Root { cut: CutId(cut), cluster: 7 }));
+        Catalog::new(points.collect(), &roots.collect())
+    }
+
+    fn cuts(chain: Option<Chain>) -> Vec<u64> {
+        chain.iter().flat_map(|chain| &chain.points).map(|point| point.cut.0).collect()
+    }
+
+    #[test]
+    fn a_name_is_read_as_it_was_written() {
+        let name = "000000017-20270104T125003Z-00000000000000ab-first.point";
+        let point = Point::named(Path::new("b"), name).unwrap();
+        assert_eq!((point.number, point.date(), point.since), (17, "2027-01-04T12:50:03Z".into(), None));
+        assert!(!is_point(&name.replace("Z", "Z (copy)")) && !is_point(&name.replace("000000017", "17")));
+    }
+
+    #[test]
+    fn a_chain_follows_links_to_the_nearest_complete_backup() {
+        // The answer for cut 2 was lost, and the backup in `b` is not complete.
+        let points =
+            [("a", 1, 10, 1, 0), ("a", 2, 15, 2, 1), ("a", 2, 16, 3, 1), ("b", 3, 20, 4, 3), ("b", 4, 25, 5, 4)];
+        assert_eq!(cuts(catalog(&points, &[("a", 1)]).latest(|_| true)), [1, 3, 4, 5]);
+        assert_eq!(cuts(catalog(&points, &[("a", 1), ("b", 4)]).latest(|_| true)), [4, 5]);
+        assert_eq!(cuts(catalog(&points, &[("b", 1)]).latest(|_| true)), [0; 0]);
+        let without_one = [points[0], points[1], points[3], points[4]];
+        assert_eq!(cuts(catalog(&without_one, &[("a", 1)]).latest(|_| true)), [1, 2]);
+    }
+
+    #[test]
+    fn a_time_gives_the_last_point_before_it_or_none() {
+        let points =
+            [("a", 1, 10, 1, 0), ("a", 2, 15, 2, 1), ("a", 3, 90, 3, 2), ("a", 4, 95, 4, 3), ("a", 5, 99, 5, 0)];
+        let catalog = catalog(&points, &[("a", 1)]);
+        let last = |time| cuts(catalog.at(Duration::from_secs(time))).pop().unwrap_or(0);
+        assert_eq!([9, 10, 14, 15, 16, 89, 94, 95, 99].map(last), [0, 1, 1, 2, 0, 0, 3, 4, 0]);
+        assert_eq!(Vec::from_iter(catalog.periods().iter().map(|period| period.points)), [2, 2]);
+    }
+}

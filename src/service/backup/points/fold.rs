@@ -1,0 +1,169 @@
+//! Lays a chain of points over its full backup. A day has too many points to read them side by side, so they are folded in
+//! memory, one after the other. Each time that is full it becomes a run: a sorted temporary file, which is read as an
+//! increment is.
+
+use std::{
+    collections::BTreeMap,
+    fmt::Write as _,
+    io,
+    ops::Bound,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use super::{
+    catalog::{Chain, Point},
+    file::{Item, PIECE_BYTES, read_point},
+};
+use crate::{
+    api::export::Metadata,
+    backup::{
+        changes::add_row,
+        pairs::{AGED, DELETED, Entry, cleared_line},
+        parts::Backup,
+        storage::{Place, Storage},
+    },
+    http::rows::escape,
+    probe::probe,
+    threshold::{Threshold, threshold},
+    types::KeyRange,
+};
+
+/// Bytes of rows that are folded in memory. Each key of a restore is looked for in all runs.
+const RUN_BYTES: Threshold<usize> = threshold!("point-run-bytes", 256 << 20);
+/// Bytes that count for a row or a range in memory, beside its keys and its value.
+const ROW_BYTES: usize = 128;
+/// Bytes of one write to a run.
+const WRITE_BYTES: usize = 1 << 20;
+
+/// A full backup with the points that were added so far.
+pub struct Fold {
+    /// The full backup, and then the runs.
+    levels: Vec<Backup>,
+    scratch: Place,
+    /// The time of the full backup, and that of the last point of the chain.
+    root_time: Duration,
+    time: Duration,
+    metadata: Option<Metadata>,
+    /// The changes since the last run. The rows are later than the ranges that have them.
+    cleared: Vec<KeyRange>,
+    rows: BTreeMap<Vec<u8>, Option<Entry>>,
+    bytes: usize,
+}
+
+fn bytes_of(key: &[u8], entry: &Option<Entry>) -> usize {
+    ROW_BYTES + key.len() + entry.as_ref().map_or(0, |entry| entry.value.len())
+}
+
+impl Fold {
+    /// Begins with the `full` backup of `chain`. The runs go into the folder `scratch`, and are needed as long as the
+    /// result is.
+    pub fn new(full: Backup, chain: &Chain, scratch: Place) -> Result<Fold, String> {
+        let root = &chain.points[0];
+        if full.cut() != Some(root.cut) || full.cluster != Some(chain.cluster) || full.since.is_some() {
+            return Err(format!("{} has another backup than the one on which its points build", full.folder.display()));
+        }
+        Ok(Fold {
+            levels: vec![full],
+            scratch,
+            root_time: root.time,
+            time: chain.last().time,
+            metadata: None,
+            cleared: Vec::new(),
+            rows: BTreeMap::new(),
+            bytes: 0,
+        })
+    }
+
+    /// The start of a point, for [`Self::add`]. The points of a remote storage are best read by several threads.
+    pub fn first_piece(storage: &dyn Storage, point: &Point) -> Result<Vec<u8>, String> {
+        storage.read_piece(&point.path(), 0, PIECE_BYTES).map_err(|error| error.to_string())
+    }
+
+    /// Adds the next point of the chain, from its first one on.
+    pub fn add(&mut self, storage: &dyn Storage, point: &Point, first_piece: Vec<u8>) -> Result<(), String> {
+        let age = self.age_of(point.time);
+        read_point(storage, point, Some(first_piece), |item| {
+            match item {
+                Item::Position(_) => {}
+                Item::Metadata(metadata) => self.metadata = Some(metadata),
+                Item::Cleared(range) => self.clear(range),
+                Item::Row(key, mut entry) => {
+                    if let Some(Entry { millis: Some(millis), .. }) = &mut entry {
+                        // The key was still there at the last cut, or a later point deletes it.
+                        *millis = millis.saturating_sub(age).max(1);
+                    }
+                    self.bytes += bytes_of(&key, &entry);
+                    self.bytes -= self.rows.get(&key).map_or(0, |earlier| bytes_of(&key, earlier));
+                    self.rows.insert(key, entry);
+                }
+            }
+            if self.bytes > RUN_BYTES.get() {
+                probe!(Backups, "the points of a restore need several runs");
+                self.write_run()?;
+            }
+            Ok(())
+        })
+    }
+
+    /// The backup that shows the cut of the last point.
+    pub fn finish(mut self) -> Result<Backup, String> {
+        self.write_run()?;
+        let mut backup = self.levels.pop().expect("a run was written just now");
+        backup.earlier = self.levels;
+        backup.metadata = Some(self.metadata.ok_or("no point of the chain has the users and settings")?);
+        backup.count_rows()?;
+        Ok(backup)
+    }
+
+    /// The milliseconds from `time` to the last point.
+    fn age_of(&self, time: Duration) -> u64 {
+        self.time.saturating_sub(time).as_millis() as u64
+    }
+
+    fn clear(&mut self, range: KeyRange) {
+        let end = if range.end.is_empty() { Bound::Unbounded } else { Bound::Excluded(&range.end) };
+        for (key, entry) in self.rows.extract_if((Bound::Included(&range.start), end), |_, _| true) {
+            self.bytes -= bytes_of(&key, &entry);
+        }
+        self.bytes += ROW_BYTES + range.start.len() + range.end.len();
+        self.cleared.push(range);
+    }
+
+    fn write_run(&mut self) -> Result<(), String> {
+        let path: PathBuf = self.scratch.folder.join(format!("{:06}.run", self.levels.len()));
+        self.write_rows(&path)
+            .map_err(|error| format!("a temporary file for the points cannot be written: {error}"))?;
+        let run = self.levels[0].run_on(self.scratch.storage.clone(), path);
+        self.levels.push(run);
+        self.bytes = 0;
+        Ok(())
+    }
+
+    fn write_rows(&mut self, path: &Path) -> io::Result<()> {
+        let mut file = self.scratch.storage.begin_file(&path.with_extension("new"), path)?;
+        let mut text = String::new();
+        if self.levels.len() == 1 {
+            // Only the keys of the full backup are still to age.
+            writeln!(text, "{AGED}{}ms ", self.age_of(self.root_time)).expect("a string takes all text");
+        }
+        let mut cleared = KeyRange::union(std::mem::take(&mut self.cleared)).into_iter().peekable();
+        for (key, entry) in std::mem::take(&mut self.rows) {
+            while let Some(range) = cleared.next_if(|range| range.start <= key) {
+                text.push_str(&cleared_line(&range));
+            }
+            match entry {
+                Some(Entry { value, millis }) => {
+                    add_row(&mut text, &format!("{}\t{}", escape(&key), escape(&value)), millis)
+                }
+                None => text.extend([DELETED, &escape(&key), "\n"]),
+            }
+            if text.len() > WRITE_BYTES {
+                file.append(std::mem::take(&mut text).as_bytes())?;
+            }
+        }
+        text.extend(cleared.map(|range| cleared_line(&range)));
+        file.append(text.as_bytes())?;
+        file.finish(path)
+    }
+}
