@@ -9,7 +9,7 @@ use matrixkv_sim::{
     plan::Plan,
     target::Target,
     testing::Test,
-    workload::Backups,
+    workload::{Backups, Transactions},
 };
 
 use crate::support::{at_least, busy, millis, must_hold, patient, secs, splitting};
@@ -45,6 +45,23 @@ pub fn a_chain_of_increments_restores_exactly() {
     let knobs = Knobs { nodes: 4, starts: vec![millis(0); 4], clients: 2, think_max: millis(400), ..knobs };
     let report =
         must_hold(knobs, Plan::empty(secs(20)).with(secs(12), Kill { node: Target::Leader(0), down: secs(1) }));
+    at_least(&report, "backups restored", 1);
+}
+
+/// Aims at `backup::points`: transactions commit and shards split while leaders die, and one point is restored.
+#[test]
+#[ignore = "long: run by `.ci/run`"]
+pub fn each_point_of_a_continuous_backup_shows_its_cut() {
+    let knobs = Knobs { shard_capacity: 1024, ..patient(splitting(4)) };
+    let mut knobs = Knobs { nodes: 4, starts: vec![millis(0); 4], clients: 2, think_max: millis(400), ..knobs };
+    knobs.set(Backups { backs_up: true, follows: true, ..Backups::default() });
+    Transactions::add_to(&mut knobs, millis(300));
+    let mut plan = Plan::empty(secs(24));
+    for n in 0..3 {
+        plan = plan.with(secs(7 + 5 * n), Kill { node: Target::Leader(n), down: secs(1) });
+    }
+    let report = must_hold(knobs, plan);
+    at_least(&report, "points compared with a full backup", 1);
     at_least(&report, "backups restored", 1);
 }
 

@@ -207,7 +207,7 @@ pub const SITUATIONS: &[Situation] = &[
         name: "backups",
         share: 2,
         families: &["backups"],
-        thresholds: &["scan", "store-page", "cached-cuts"],
+        thresholds: &["scan", "store-page", "cached-cuts", "cut-lock", "changed-keys", "backup-history", "point-"],
         sites: &[],
         knobs: retried_backups,
         course: Showers,
@@ -465,7 +465,8 @@ fn retried_backups(knobs: &mut Knobs, rng: &mut Rng) {
     knobs.set(Transactions { writes_stripes: rng.chance(0.5), ..knobs.get() });
     if rng.chance(0.75) {
         let backups: Backups = knobs.get();
-        knobs.set(Backups { fails_backup_calls: true, increments: backups.increments.max(1), ..backups });
+        let increments = if backups.follows { 0 } else { backups.increments.max(1) };
+        knobs.set(Backups { fails_backup_calls: true, increments, ..backups });
     }
 }
 

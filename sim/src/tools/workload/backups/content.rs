@@ -117,7 +117,8 @@ pub fn has_rows(found: &Rows, wanted: &Rows, age: Duration) -> Result<(), String
     Ok(())
 }
 
-fn name(key: &[u8]) -> String {
+/// The start of a key or a value.
+pub fn name(key: &[u8]) -> String {
     show::bytes(&key[..key.len().min(24)])
 }
 

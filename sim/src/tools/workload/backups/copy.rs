@@ -3,11 +3,11 @@
 //! transactions it is always of one moment, and counts as one read of all their keys. Increments follow in the same
 //! way, each after some of these keys were changed.
 
-use std::{collections::BTreeSet, path::Path, pin::pin, time::Duration};
+use std::{collections::BTreeSet, ops::RangeInclusive, path::Path, pin::pin, time::Duration};
 
 use futures_util::future::{Either, select};
 use matrixkv::{
-    backup::{Backup, Moments, Pace, Place, Progress, back_up_since},
+    backup::{Backup, Moments, Pace, Place, Progress, back_up_since, is_file_of_backup, points::Chain},
     client::{Client as Program, Failure},
     env::{Disk, Env, Raise, within},
     probe::Area,
@@ -55,6 +55,14 @@ pub struct BackedUp {
     pub disk: SimDisk,
     /// The files of its chain, as the simulator reads them.
     pub content: Content,
+    pub source: Source,
+}
+
+/// The backup that is restored.
+pub enum Source {
+    /// The last one of [`BACKUP_FOLDERS`] after so many increments.
+    Increments(usize),
+    Point(Chain),
 }
 
 /// The key after the zeros begins a page, and is too long for a URL. As JSON the zeros are six times as long.
@@ -99,28 +107,23 @@ pub async fn back_up_under_faults(world: World, heal_at: Duration, increments: u
         }
         let has_user = world.record().counters().get("users added") > 0;
         let backup = copy(&world, &env, &mut rng, (folder, base.as_ref()), moments).await?;
-        content = content.with_files(&text(env.disk(), folder));
-        // Only a backup of one moment has the keyspaces of etcd's API.
-        let range = if backup.is_of_one_moment() { KeyRange::all() } else { without_reserved(KeyRange::all()) };
-        for range in content.without_dead_rows(range) {
-            compare_with_model(&world, &content, folder, range, at);
+        content = content.with_files(&text(env.disk(), Path::new(folder)));
+        let what = format!("the backup in {folder}");
+        if backup.is_of_one_moment() {
+            judge_moment(&world, &content, &what, at..=world.now());
+        } else {
+            // Only a backup of one moment has the keyspaces of etcd's API.
+            compare_with_model(&world, &content, &what, without_reserved(KeyRange::all()), at..=world.now());
         }
         if moments == Moments::One && !backup.is_of_one_moment() && world.knobs().all_know(ClusterVersion::TRANSACTIONS)
         {
             return wrong(&world, "is not of one moment".into());
         }
-        if has_transactions && backup.is_of_one_moment() {
-            note_read(&world, &content, at);
-        }
-        if world.knobs().get::<Transactions>().writes_stripes && backup.is_of_one_moment() {
-            let found = stripes::KEYS.map(|key| content.rows.get(key.as_bytes()).map(|(value, _)| show::bytes(value)));
-            stripes::demand_equal(&world, &format!("the backup in {folder}"), found);
-        }
         if let Err(why) = judge(&world, &backup, &content, &keys, has_user, at) {
             return wrong(&world, why);
         }
     }
-    Some(BackedUp { disk: env.disk().clone(), content })
+    Some(BackedUp { disk: env.disk().clone(), content, source: Source::Increments(increments) })
 }
 
 /// Makes a backup in the folder, since the base if there is one. The first try is interrupted, at any time or
@@ -136,8 +139,7 @@ async fn copy(
     let is_after_file = rng.chance(0.4);
     loop {
         let began = world.now();
-        let mut nodes: Vec<_> = (0..world.knobs().nodes).map(|node| world.client_address(node)).collect();
-        nodes.rotate_left(rng.below(world.knobs().nodes as u64) as usize);
+        let nodes = nodes_in_turn(world, rng);
         let file = Raise::new();
         let on_progress = |progress: Progress<'_>| {
             if let Progress::File(_) = progress {
@@ -173,8 +175,15 @@ async fn copy(
     }
 }
 
+/// The addresses of all nodes, from any one on.
+pub fn nodes_in_turn(world: &World, rng: &mut Rng) -> Vec<String> {
+    let mut nodes: Vec<_> = (0..world.knobs().nodes).map(|node| world.client_address(node)).collect();
+    nodes.rotate_left(rng.below(world.knobs().nodes as u64) as usize);
+    nodes
+}
+
 /// A backup makes few calls, and increments often begin after the healing. So the faults of the plan seldom meet them.
-async fn with_failing_calls<T>(world: &World, copying: impl Future<Output = T>) -> T {
+pub async fn with_failing_calls<T>(world: &World, copying: impl Future<Output = T>) -> T {
     if !world.knobs().get::<Backups>().fails_backup_calls {
         return copying.await;
     }
@@ -186,14 +195,28 @@ async fn with_failing_calls<T>(world: &World, copying: impl Future<Output = T>) 
 }
 
 /// Whether a try that `began` then may not fail: in a trial, or long after the healing.
-fn must_succeed(world: &World, began: Duration) -> bool {
+pub fn must_succeed(world: &World, began: Duration) -> bool {
     let is_overdue = began.checked_sub(World::SETTLES_WITHIN).is_some_and(|at| world.model().is_settled_since(at));
     is_overdue || world.model().is_calm_since(began)
 }
 
-/// Each key of all workloads is in the chain as it was at some point since the backup `began`.
-fn compare_with_model(world: &World, content: &Content, folder: &str, range: KeyRange, began: Duration) {
-    let mut read = Read::new(format!("the backup in {folder}"), began..=world.now(), range);
+/// Judges a backup that shows one moment `during` this time.
+pub fn judge_moment(world: &World, content: &Content, what: &str, during: RangeInclusive<Duration>) {
+    for range in content.without_dead_rows(KeyRange::all()) {
+        compare_with_model(world, content, what, range, during.clone());
+    }
+    if world.knobs().has_transactions() {
+        note_read(world, content, during);
+    }
+    if world.knobs().get::<Transactions>().writes_stripes {
+        let found = stripes::KEYS.map(|key| content.rows.get(key.as_bytes()).map(|(value, _)| show::bytes(value)));
+        stripes::demand_equal(world, what, found);
+    }
+}
+
+/// Each key of all workloads is in the chain as it was at some point `during` this time.
+fn compare_with_model(world: &World, content: &Content, what: &str, range: KeyRange, during: RangeInclusive<Duration>) {
+    let mut read = Read::new(what.to_owned(), during, range);
     read.invariant = Invariant::Backup;
     // A restore leaves out a key whose TTL has run out in the chain.
     for (key, (value, ttl)) in content.rows.iter().filter(|(_, (_, ttl))| *ttl != Some(Duration::ZERO)) {
@@ -204,22 +227,22 @@ fn compare_with_model(world: &World, content: &Content, folder: &str, range: Key
 }
 
 /// Writes a backup of one moment into the ledger. The restore is compared with the backup, so its sum is exact too.
-fn note_read(world: &World, content: &Content, began: Duration) {
+fn note_read(world: &World, content: &Content, during: RangeInclusive<Duration>) {
     let value = |key: Key| content.rows.get(key.name(world.knobs()).as_bytes());
     let found = Key::all().map(|key| (key, value(key).map(|(value, _)| String::from_utf8_lossy(value).into_owned())));
     let watcher = world.knobs().clients + READERS;
-    world.record().ledger.read(watcher, "the backup".into(), [began, world.now()], found.into());
+    world.record().ledger.read(watcher, "the backup".into(), during.into_inner().into(), found.into());
     world.record().count("backups of one moment", 1);
 }
 
-fn wrong<T>(world: &World, why: String) -> Option<T> {
+pub fn wrong<T>(world: &World, why: String) -> Option<T> {
     world.record().violation(Invariant::Backup, world.now(), format!("the backup {why}"));
     None
 }
 
 /// The administrator's keys, as far as their state is certain.
 #[derive(Default)]
-struct OwnKeys {
+pub struct OwnKeys {
     written: Rows,
     deleted: Vec<Vec<u8>>,
     /// Keys with a write whose outcome is unknown. That write could overtake a later change.
@@ -228,7 +251,7 @@ struct OwnKeys {
 
 impl OwnKeys {
     /// Writes as many rows as are acknowledged by `until`.
-    async fn write(&mut self, world: &World, env: &SimEnv, rng: &mut Rng, until: Duration) {
+    pub async fn write(&mut self, world: &World, env: &SimEnv, rng: &mut Rng, until: Duration) {
         for (key, row) in awkward_rows() {
             while !self.written.contains_key(&key) && world.now() < until {
                 self.try_once(world, env, rng, &key, Some(&row)).await;
@@ -238,7 +261,7 @@ impl OwnKeys {
 
     /// Changes keys before the increment with this number: a deletion and a new value, or a renewed, a removed and a
     /// new TTL.
-    async fn change(&mut self, world: &World, env: &SimEnv, rng: &mut Rng, number: usize) {
+    pub async fn change(&mut self, world: &World, env: &SimEnv, rng: &mut Rng, number: usize) {
         let [timed, empty, zeros, long] =
             <[_; BACKUP_KEYS]>::try_from(Vec::from_iter(awkward_rows())).expect("they differ");
         let ones = vec![1; zeros.1.0.len()];
@@ -277,10 +300,12 @@ impl OwnKeys {
 }
 
 /// All files of a backup, one after the other.
-fn text(disk: &SimDisk, folder: &str) -> String {
-    let folder = Path::new(folder);
+pub fn text(disk: &SimDisk, folder: &Path) -> String {
     let names = disk.list(folder).expect("the backup is there");
-    let files = names.iter().flat_map(|name| disk.read(&folder.join(name)).expect("this disk has no faults"));
+    let files = names
+        .iter()
+        .filter(|name| is_file_of_backup(name))
+        .flat_map(|name| disk.read(&folder.join(name)).expect("this disk has no faults"));
     String::from_utf8_lossy(&files.collect::<Vec<_>>()).into_owned()
 }
 

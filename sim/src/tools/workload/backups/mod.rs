@@ -2,6 +2,7 @@
 
 mod content;
 mod copy;
+mod points;
 mod restore;
 mod undo;
 
@@ -18,7 +19,7 @@ use super::{
     transactions::Transactions,
 };
 use crate::{
-    knobs::{Clients, Knobs, millis, pick},
+    knobs::{Clients, Knobs, millis, pick, seeded_rng},
     plan::Plan,
     world::World,
 };
@@ -31,6 +32,8 @@ pub struct Backups {
     pub backs_up: bool,
     /// Incremental backups that follow that backup, 2 at most. The last one is restored.
     pub increments: usize,
+    /// Whether that backup is a continuous one, without increments. One of its points is restored.
+    pub follows: bool,
     /// Whether the calls of each backup fail at their sites, also after the healing, so that it tries a shard again.
     pub fails_backup_calls: bool,
 }
@@ -44,7 +47,10 @@ impl Workload for Backups {
         areas: &[Area::Backups, Area::Cuts],
     }];
 
-    fn check(&self, _: &Knobs) -> Result<(), String> {
+    fn check(&self, knobs: &Knobs) -> Result<(), String> {
+        if self.follows && !(self.backs_up && self.increments == 0 && knobs.all_know(ClusterVersion::POINTS)) {
+            return Err("follows needs backs-up, and excludes increments and older builds".into());
+        }
         if self.increments > 2 { Err(format!("increments: {}, must be 0 to 2", self.increments)) } else { Ok(()) }
     }
 
@@ -52,10 +58,15 @@ impl Workload for Backups {
         if !self.backs_up {
             return;
         }
-        let copying = copy::back_up_under_faults(world.clone(), plan.heal_at, self.increments);
-        let Some(backup) = world.watcher().spawn(copying).await.expect("clients do not die") else { return };
+        let copied = match self.follows {
+            true => world.watcher().spawn(points::follow_under_faults(world.clone(), plan.heal_at)).await,
+            false => {
+                world.watcher().spawn(copy::back_up_under_faults(world.clone(), plan.heal_at, self.increments)).await
+            }
+        };
+        let Some(backup) = copied.expect("clients do not die") else { return };
         phases.wait_for(Phase::Stopped).await;
-        restore::demand_equal_restore(&world, backup, self.increments).await;
+        restore::demand_equal_restore(&world, backup).await;
     }
 }
 
@@ -66,7 +77,13 @@ fn back_up(knobs: &mut Knobs, rng: &mut Rng) {
     }
     (knobs.large_value_bytes, knobs.shard_capacity) = (0, knobs.shard_capacity.max(256));
     let increments = if knobs.all_know(ClusterVersion::TRANSACTIONS) { pick(rng, &[0, 1, 2, 2]) } else { 0 };
-    knobs.set(Backups { backs_up: true, increments, ..Backups::default() });
+    let follows = knobs.all_know(ClusterVersion::POINTS) && seeded_rng(knobs.seed, "follows").chance(0.5);
+    knobs.set(Backups {
+        backs_up: true,
+        increments: if follows { 0 } else { increments },
+        follows,
+        ..Backups::default()
+    });
     // An increment shows most where keys stay, go and expire, and a backup of one moment beside transactions.
     if rng.chance(0.4) {
         Transactions::add_to(knobs, millis(1000));

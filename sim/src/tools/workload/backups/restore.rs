@@ -14,7 +14,8 @@ use serde_json::{Value, json};
 
 use super::{
     content::Content,
-    copy::{BACKUP_FOLDERS, BACKUP_PACE, BACKUP_PREFIX, BackedUp},
+    copy::{BACKUP_FOLDERS, BACKUP_PACE, BACKUP_PREFIX, BackedUp, Source},
+    points::open_point,
     undo,
 };
 use crate::{
@@ -39,7 +40,7 @@ const OWNER: &str = "owner";
 const KEEPER: &str = "keeper";
 
 /// Restores the backup, and reports how the new cluster differs from it.
-pub(super) async fn demand_equal_restore(first: &World, BackedUp { disk, mut content }: BackedUp, increments: usize) {
+pub(super) async fn demand_equal_restore(first: &World, BackedUp { disk, mut content, source }: BackedUp) {
     let mut rng = seeded_rng(first.knobs().seed, "restore");
     // A second node hears of the users later than the first.
     let nodes = if rng.chance(0.3) { 3 } else { 1 + usize::from(!content.users().is_empty()) };
@@ -71,7 +72,7 @@ pub(super) async fn demand_equal_restore(first: &World, BackedUp { disk, mut con
         world.intend(|intents| intents.voters = 0);
         let (client, has_owner) = (world.clone(), rng.chance(0.3));
         let judging =
-            async move { judge(&client.env_with(FIRST_CLIENT, disk), nodes, &content, has_owner, increments).await };
+            async move { judge(&client.env_with(FIRST_CLIENT, disk), nodes, &content, has_owner, &source).await };
         if let Err(why) = client_machine(0).spawn(judging).await.expect("clients do not die") {
             return second::fail(&world, Invariant::Backup, why);
         }
@@ -92,7 +93,7 @@ fn address(node: usize) -> String {
     format!("{}:{HTTP_PORT}", Knobs::host(node))
 }
 
-async fn judge(env: &SimEnv, nodes: usize, saved: &Content, has_owner: bool, increments: usize) -> Result<(), String> {
+async fn judge(env: &SimEnv, nodes: usize, saved: &Content, has_owner: bool, source: &Source) -> Result<(), String> {
     let (first, last) = (address(0), address(nodes - 1));
     let deadline = env.now() + PATIENCE;
     // With `peers` a node answers reads before it takes writes.
@@ -106,7 +107,11 @@ async fn judge(env: &SimEnv, nodes: usize, saved: &Content, has_owner: bool, inc
         ask(env, &first, "POST", "/users", &put_administrator(OWNER)).await?;
     }
 
-    let (began, backup) = (env.now(), Backup::open(env.disk(), Path::new(BACKUP_FOLDERS[increments]))?);
+    let began = env.now();
+    let backup = match source {
+        Source::Increments(increments) => Backup::open(env.disk(), Path::new(BACKUP_FOLDERS[*increments]))?,
+        Source::Point(chain) => open_point(env, chain)?,
+    };
     backup.verify()?;
     let tries = Tries { in_flight: 8, give_up: PATIENCE };
     if !has_owner && !saved.users().is_empty() {
@@ -135,12 +140,13 @@ async fn judge(env: &SimEnv, nodes: usize, saved: &Content, has_owner: bool, inc
     saved.judge_restored(&found, env.now().since(began)).map_err(|why| format!("the restored cluster {why}"))?;
     undo::demand_undo(env, &reader, &backup, saved, began).await?;
     let reader = restore_in_use(env, &reader, &backup, saved, tries).await?;
-    demand_refusal(env, &reader, &backup).await?;
-    ask(env, &reader, "POST", "/users", &login::put_user()).await?;
-    match Backup::open(env.disk(), Path::new(BACKUP_FOLDERS[increments])) {
-        Ok(_) if increments > 0 => Err("an increment is opened although its full backup has changed".into()),
-        _ => Ok(()),
+    if let Source::Increments(increments) = *source {
+        demand_refusal(env, &reader, &backup).await?;
+        if increments > 0 && Backup::open(env.disk(), Path::new(BACKUP_FOLDERS[increments])).is_ok() {
+            return Err("an increment is opened although its full backup has changed".into());
+        }
     }
+    ask(env, &reader, "POST", "/users", &login::put_user()).await.map(drop)
 }
 
 /// Resolves if a client without a token gets a key although the backup has users.

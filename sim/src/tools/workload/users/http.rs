@@ -25,7 +25,7 @@ use crate::{
 };
 
 /// Routes with the role that each needs. A `POST` has no body, so an administrator's changes nothing.
-const ROUTES: [(&str, &str, Role); 28] = [
+const ROUTES: [(&str, &str, Role); 31] = [
     ("GET", "/status", Role::Viewer),
     ("GET", "/shards?local=true", Role::Viewer),
     ("GET", "/stores", Role::Viewer),
@@ -42,6 +42,9 @@ const ROUTES: [(&str, &str, Role); 28] = [
     ("GET", "/export?bytes=1&from=tenant/b", Role::Admin),
     ("GET", "/export/metadata", Role::Admin),
     ("POST", "/export?bytes=0", Role::Admin),
+    ("POST", "/export/revisions", Role::Admin),
+    ("POST", "/export/changes", Role::Admin),
+    ("POST", "/export/rows", Role::Admin),
     ("POST", "/backups", Role::Admin),
     ("POST", "/import", Role::Client),
     ("POST", "/users", Role::Admin),

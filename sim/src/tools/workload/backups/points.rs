@@ -1,0 +1,245 @@
+//! A continuous backup records points with the product's code while the faults go on. It is interrupted and restarted,
+//! and full backups run beside it. Each point that can be restored must show all keys as they were at its cut, and a chain
+//! that reaches a full backup must equal that backup.
+
+use std::{
+    collections::BTreeMap,
+    ops::RangeInclusive,
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex, MutexGuard},
+    time::Duration,
+};
+
+use futures_util::future::join;
+use matrixkv::{
+    backup::{
+        Backup, Moments, Place, back_up,
+        points::{Catalog, Chain, Fold, POINTS, Point, PointError, Position, Recorder, Root, Snapshot},
+    },
+    client::Client as Program,
+    env::{Disk, Env, within},
+    types::{KeyRange, Rng},
+    wire::CutId,
+};
+
+use super::{
+    content::{Content, Rows, name},
+    copy::{
+        BACKUP_PACE, BACKUP_PREFIX, BackedUp, OwnKeys, Source, judge_moment, must_succeed, nodes_in_turn, text,
+        with_failing_calls, wrong,
+    },
+};
+use crate::{cluster::Cluster, env::SimEnv, knobs::seeded_rng, world::World};
+
+/// The pause between two points. It is shorter than the product's, since a run is.
+const PAUSE: RangeInclusive<Duration> = Duration::from_millis(50)..=Duration::from_secs(2);
+/// A calm cluster gives a point that can be restored within this time. Cuts that were given up last for ten seconds.
+const PATIENCE: Duration = Duration::from_secs(60);
+/// Points of a run that are compared with the model, beside those of full backups.
+const JUDGED_MAX: usize = 12;
+const SCRATCH: &str = "/scratch";
+
+/// The points and the full backups so far.
+struct Series {
+    env: SimEnv,
+    folders: Vec<PathBuf>,
+    full_backups: Arc<Mutex<FullBackups>>,
+    /// The time within which each cut was taken.
+    cuts: BTreeMap<CutId, RangeInclusive<Duration>>,
+}
+
+#[derive(Default)]
+struct FullBackups {
+    complete: BTreeMap<PathBuf, Root>,
+    is_running: bool,
+}
+
+impl Series {
+    fn full_backups(&self) -> MutexGuard<'_, FullBackups> {
+        self.full_backups.lock().expect("no holder panics")
+    }
+
+    fn points(&self) -> Vec<Point> {
+        let in_folder = |folder: &PathBuf| {
+            let names = self.env.disk().list(&folder.join(POINTS)).unwrap_or_default();
+            Vec::from_iter(names.iter().filter_map(|name| Point::named(folder, name)))
+        };
+        self.folders.iter().flat_map(in_folder).collect()
+    }
+
+    fn catalog(&self) -> Catalog {
+        Catalog::new(self.points(), &self.full_backups().complete)
+    }
+
+    /// The chain of `point`, if it has one that begins at one of these `roots`.
+    fn chain_of(&self, point: &Point, roots: &BTreeMap<PathBuf, Root>) -> Option<Chain> {
+        let mut points = self.points();
+        points.retain(|other| other.number < point.number || other == point);
+        Catalog::new(points, roots).latest(|_| true).filter(|chain| chain.last() == point)
+    }
+
+    /// A recorder that knows only the files.
+    fn recorder(&self, world: &World, rng: &mut Rng) -> Recorder<SimEnv> {
+        let mut recorder =
+            Recorder::new(&self.env, &nodes_in_turn(world, rng), self.env.disk(), BACKUP_PACE.page_bytes);
+        if let Some((newest, cluster)) = self.catalog().newest() {
+            // An encrypted point cannot be read.
+            let position = Position::read(self.env.disk(), newest).ok().filter(|_| rng.chance(0.8));
+            recorder.resume(newest, cluster, position);
+        }
+        recorder
+    }
+
+    fn begin_full_backup(&self, nodes: Vec<String>, folder: PathBuf, snapshot: Snapshot<SimEnv>) {
+        self.full_backups().is_running = true;
+        let env = self.env.clone();
+        let full_backups = self.full_backups.clone();
+        self.env.spawn("full backup", async move {
+            let root = Root { cut: snapshot.cut(), cluster: snapshot.position().cluster() };
+            let is_complete = back_up(&env, &nodes, &folder, BACKUP_PACE, Moments::Of(root.cut), |_| {}).await.is_ok();
+            drop(snapshot);
+            let mut full_backups = full_backups.lock().expect("no holder panics");
+            full_backups.is_running = false;
+            if is_complete {
+                full_backups.complete.insert(folder, root);
+            }
+        });
+    }
+
+    /// Records until a point from after `heal_at` can be restored.
+    async fn record(&mut self, world: &World, rng: &mut Rng, heal_at: Duration) -> Result<(), String> {
+        let mut recorder = self.recorder(world, rng);
+        let mut last_error = String::new();
+        loop {
+            world.sleep(rng.duration(*PAUSE.start(), *PAUSE.end())).await;
+            let began = world.now();
+            let catalog = self.catalog();
+            let is_running = self.full_backups().is_running;
+            if !is_running
+                && catalog.latest(|_| true).is_some_and(|chain| *self.cuts[&chain.last().cut].start() > heal_at)
+            {
+                return Ok(());
+            }
+            if began.checked_sub(PATIENCE).is_some_and(|since| since > heal_at && must_succeed(world, since)) {
+                return Err(format!("makes no point that can be restored: {last_error}"));
+            }
+            let is_restorable = matches!(catalog.newest(), Some((_, Some(_))));
+            let is_root = !is_running && (!is_restorable || rng.chance(0.15));
+            let patience = if began < heal_at && rng.chance(0.1) {
+                rng.duration(Duration::ZERO, *PAUSE.start())
+            } else {
+                PATIENCE
+            };
+            let nodes = nodes_in_turn(world, rng);
+            let recording = async {
+                let snapshot = recorder.snapshot().await?;
+                self.cuts.insert(snapshot.cut(), began..=world.now());
+                if is_root {
+                    self.folders.push(format!("/series/{}", self.folders.len()).into());
+                }
+                let folder = self.folders.last().expect("the first point is a root").clone();
+                recorder.record(&snapshot, &folder, is_root).await?;
+                world.record().count("points recorded", 1);
+                if is_root {
+                    self.begin_full_backup(nodes, folder, snapshot);
+                }
+                Ok(())
+            };
+            let outcome: Option<Result<(), PointError>> = within(&world.watcher_env(), patience, recording).await;
+            if let Some(Err(error)) = &outcome {
+                last_error = error.to_string();
+            }
+            if outcome.is_none() || rng.chance(0.05) {
+                recorder = self.recorder(world, rng);
+            }
+        }
+    }
+
+    /// Judges the points, and gives one of them.
+    fn judge(&self, world: &World, rng: &mut Rng) -> Result<(Chain, Content), String> {
+        let roots = self.full_backups().complete.clone();
+        let points = self.points();
+        for (folder, root) in &roots {
+            let mut earlier = roots.clone();
+            earlier.remove(folder);
+            let point = points.iter().find(|point| point.cut == root.cut).expect("its point comes first");
+            if let Some(chain) = self.chain_of(point, &earlier) {
+                let full = Content::default().with_files(&text(self.env.disk(), folder));
+                demand_equal(&content_of(&self.env, &chain)?, &full)
+                    .map_err(|why| format!("{} {why}", point.name()))?;
+                world.record().count("points compared with a full backup", 1);
+            }
+        }
+        let mut chains = Vec::from_iter(points.iter().filter_map(|point| self.chain_of(point, &roots)));
+        let mut last = None;
+        for _ in 0..JUDGED_MAX.min(chains.len()) {
+            let chain = chains.swap_remove(rng.below(chains.len() as u64) as usize);
+            let content = content_of(&self.env, &chain)?;
+            let what = format!("the backup's point {}", chain.last().name());
+            judge_moment(world, &content, &what, self.cuts[&chain.last().cut].clone());
+            last = Some((chain, content));
+        }
+        Ok(last.expect("a point can be restored"))
+    }
+}
+
+/// Records points until after `heal_at`, and gives one of them. `None` after a violation. To be run on the watcher's machine.
+pub async fn follow_under_faults(world: World, heal_at: Duration) -> Option<BackedUp> {
+    let env = world.watcher_env();
+    let mut rng = seeded_rng(world.knobs().seed, "points");
+    let mut series =
+        Series { env: env.clone(), folders: Vec::new(), full_backups: Arc::default(), cuts: BTreeMap::new() };
+    let changing = async {
+        let mut rng = seeded_rng(world.knobs().seed, "backup");
+        let mut keys = OwnKeys::default();
+        keys.write(&world, &env, &mut rng, heal_at / 2).await;
+        for number in [1, 2] {
+            world.sleep(rng.duration(Duration::ZERO, heal_at / 6)).await;
+            keys.change(&world, &env, &mut rng, number).await;
+        }
+        // The model knows whether this has happened.
+        let program = Program::with_env(env.clone(), nodes_in_turn(&world, &mut rng));
+        let _ = program.delete_prefix([BACKUP_PREFIX, b"c"].concat()).await;
+    };
+    let ((), recorded) = join(changing, with_failing_calls(&world, series.record(&world, &mut rng, heal_at))).await;
+    match recorded.and_then(|()| series.judge(&world, &mut rng)) {
+        Ok((chain, content)) => Some(BackedUp { disk: env.disk().clone(), content, source: Source::Point(chain) }),
+        Err(why) => wrong(&world, why),
+    }
+}
+
+/// The backup that shows the last point of `chain`.
+pub fn open_point(env: &SimEnv, chain: &Chain) -> Result<Backup, String> {
+    let disk = env.disk();
+    disk.create_dir(Path::new(SCRATCH)).map_err(|error| error.to_string())?;
+    let mut fold =
+        Fold::new(Backup::open(disk, &chain.points[0].folder)?, chain, Place::new(disk, Path::new(SCRATCH)))?;
+    for point in &chain.points {
+        fold.add(disk, point, Fold::first_piece(disk, point)?)?;
+    }
+    fold.finish()
+}
+
+fn content_of(env: &SimEnv, chain: &Chain) -> Result<Content, String> {
+    let mut rows = Rows::new();
+    open_point(env, chain)?
+        .for_each_row(|key, entry| _ = rows.insert(key, (entry.value, entry.millis.map(Duration::from_millis))))?;
+    let files = chain.points.iter().flat_map(|point| env.disk().read(&point.path()).expect("this disk has no faults"));
+    let metadata = Content::default().with_files(&String::from_utf8_lossy(&Vec::from_iter(files))).metadata;
+    Ok(Content { rows, metadata })
+}
+
+/// The rest of a TTL may differ, since a point ages it by the clock of the backup, and a shard by its own.
+fn demand_equal(folded: &Content, full: &Content) -> Result<(), String> {
+    let ranges = full.without_dead_rows(KeyRange::all());
+    let keys = folded.rows.keys().chain(full.rows.keys()).filter(|key| ranges.iter().any(|range| range.contains(key)));
+    for key in keys {
+        let [folded, full] =
+            [folded, full].map(|content| content.rows.get(key).map(|(value, ttl)| (name(value), value, ttl.is_some())));
+        if folded != full {
+            let [folded, full] = [folded, full].map(|row| row.map(|(value, _, has_ttl)| (value, has_ttl)));
+            return Err(format!("gives {folded:?} for {}, and the full backup of its cut has {full:?}", name(key)));
+        }
+    }
+    Ok(())
+}
