@@ -22,6 +22,8 @@ if [ "${1:-}" = soak ]; then
     # Watches a cluster.
     command -v prometheus >/dev/null || missing+=(prometheus)
     command -v jq >/dev/null || missing+=(jq)
+    # Opens encrypted backups.
+    command -v age >/dev/null || missing+=(age)
     # Clients and a server to compare with.
     command -v redis-server >/dev/null || missing+=(redis-server redis-tools)
     # A proxy in front of the console and of watches.

@@ -12,7 +12,7 @@
 # The parts "beyond-memory" and "large-data" need no etcd, and have their own options only if their scripts are run directly.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-PARTS=(figures failover throughput etcd-api etcd-distance txn watches bulk scale etcd-list beyond-memory large-data)
+PARTS=(figures failover throughput etcd-api etcd-distance txn watches bulk follow scale etcd-list beyond-memory large-data)
 for part in "$@"; do
     [[ " ${PARTS[*]} " == *" $part "* ]] || { echo "there is no part \"$part\", only: ${PARTS[*]}" >&2 && exit 2; }
 done
