@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # The chores of docs/containers.md on docker/secure, beside a client that must see no error: a fourth node, a replaced
-# member, new tokens and certificates, a rolling restart. Then the loss of all nodes, and a restore of the nightly backup.
+# member, new tokens and certificates, a rolling restart. Then the loss of all nodes, and a restore of the latest point.
 # Exit status 77: no engine answers.
 #   BIN=FILE   the program that the image wraps (default: target/release/matrixkv)
 set -euo pipefail
@@ -98,17 +98,17 @@ echo 'services: { node3: { command: [--no-such-flag] } }' >broken.yml
 ./restart.sh || fail "the rolling restart after a failed one"
 say "a rolling restart stops no second member"
 
-BACKUP_AT=$(date -u -d '70 seconds' +%H:%M) restart backup
 node0=$(docker inspect -f '{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}' "$(compose ps -q node0)")
 curl -sf "http://$node0:9464/metrics" | grep '^matrixkv_peer_round_trip_seconds{peer="node3"}' || fail "the metrics"
-within 120 "the nightly backup is made" advises "The last backup was completed"
+has_point_after() { [ "$(ctl -o json status | jq '."last-point"')" -gt "$1" ]; }
+within 120 "the backup has a point after the last write" has_point_after $((EPOCHSECONDS + 1))
 # The backup does not have this token.
 ./secret.sh token admin
 compose rm -sf node0 node2 node3 backup
 docker volume rm "$prefix"_node{0,1,2,3}
 ./setup.sh || fail "the setup after the loss of all volumes"
-must restore "/data/matrixkv/nightly/$(ctl backups /data/matrixkv/nightly | grep -o '[0-9]\{6\}-[0-9TZ]*-[0-9a-f]*')"
+must restore /data/matrixkv/nightly --at latest
 [ "$(app scan --prefix app/ --all | grep -c 'value$')" = "$(wc -l <"$work/written")" ] || fail "rows are missing"
 must user list
-[ -n "$(compose ps -q backup)" ] || fail "the nightly backup does not run"
-say "the nightly backup is restored, with its users"
+[ -n "$(compose ps -q backup)" ] || fail "the backup does not run"
+say "the latest point is restored, with its users"

@@ -1,4 +1,4 @@
-# A cluster with TLS, users and a nightly backup. `./setup.sh` starts it, and docs/containers.md has its chores.
+# A cluster with TLS, users and a continuous backup. `./setup.sh` starts it, and docs/containers.md has its chores.
 x-container: &container
   image: ${IMAGE:-matrixkv}
   pull_policy: never
@@ -34,6 +34,8 @@ x-client: &client
   MATRIXKV_CERT: /secrets/tls.crt
   MATRIXKV_KEY: /secrets/tls.key
   MATRIXKV_TOKEN: file:/secrets/token
+  # A restore sorts the points of a backup there, since the container is read-only.
+  TMPDIR: /data/matrixkv
   # For a BACKUPS of the form s3://BUCKET/PATH. Each is passed on if it is set.
   AWS_ACCESS_KEY_ID:
   AWS_SECRET_ACCESS_KEY:
@@ -70,11 +72,10 @@ services:
     ports: ["127.0.0.1:8083:8080", "127.0.0.1:6382:6379", "127.0.0.1:2382:2379"]
     volumes: ["node3:/data/matrixkv", "./secrets/node3:/secrets:ro"]
 
-  # The command waits for its time, makes one backup and exits. Docker starts it again for the next night.
   backup:
     <<: *container
     restart: always
-    command: [ctl, backup, "${BACKUPS:-/data/matrixkv/nightly}", --keep, "${KEEP:-7}", --at, "${BACKUP_AT:-02:30}"]
+    command: [ctl, backup, "${BACKUPS:-/data/matrixkv/nightly}", --follow, --keep, "${KEEP:-7}"]
     healthcheck: { disable: true }
     environment: *client
     volumes: ["backups:/data/matrixkv", "./secrets/backup:/secrets:ro"]

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Recreates the nodes of compose.yml one at a time, with the present image and settings, and then the nightly backup. A
+# Recreates the nodes of compose.yml one at a time, with the present image and settings, and then the backup. A
 # node stops only if the cluster can do without it, and the next one only after it has rejoined.
 #   WAIT=SECONDS   how long to wait for each of these steps before failing (default 1800)
 set -euo pipefail

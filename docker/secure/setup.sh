@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Makes the certificates, starts the three nodes of compose.yml, adds the users `admin` and `backup`, and starts the
-# nightly backup. It keeps the secrets and the containers that are there, so it can be repeated. Only a cluster that has
-# lost its volumes gets new tokens for these two users, which a restore then leaves alone.
+# continuous backup. It keeps the secrets and the containers that are there, so it can be repeated. Only a cluster that
+# has lost its volumes gets new tokens for these two users, which a restore then leaves alone.
 set -euo pipefail
 cd "$(dirname "$0")"
 # shellcheck source=docker/secure/compose.sh
