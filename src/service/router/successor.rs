@@ -5,11 +5,11 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 
-use super::Router;
+use super::{Router, State};
 use crate::{
     env::Env,
     mutex::lock,
-    types::{ClusterVersion, Instant, KeyRange, ShardId, StoreId},
+    types::{ClusterVersion, Instant, KeyRange, ShardId, ShardRoute, StoreId},
     wire::{DataReply, DataRequest, Forwarded, Op, RangeOp, Response, TxnOp},
 };
 
@@ -33,6 +33,13 @@ impl Searches {
         self.0.retain(|_, asked| is_recent(asked));
         self.0.insert(shard, now);
         true
+    }
+}
+
+impl State {
+    /// Whether a replica on this node reports the new leaders of this shard. The route may be older than its removal.
+    fn has_replica_of(&self, route: &ShardRoute) -> bool {
+        route.shard.peer_on(self.store).is_some() && self.local.contains_key(&route.shard.id)
     }
 }
 
@@ -78,9 +85,11 @@ impl<E: Env> Router<E> {
         let route = {
             let mut state = lock(&self.state);
             let route = state.cache.share_before(key)?.clone();
-            // A replica on this node reports each new leader by itself, unless its store is stalled.
-            let is_needed = route.shard.peer_on(state.store).is_none() || self.is_stalled(self.env.now());
-            (is_possible && is_needed && state.searches.may_ask(route.shard.id, self.env.now())).then_some(route)?
+            let now = self.env.now();
+            // A replica that was removed may not know it yet, and then hears of no leader either.
+            let is_needed =
+                !state.has_replica_of(&route) || self.is_stalled(now) || self.seems_unresponsive(&state, old, now);
+            (is_possible && is_needed && state.searches.may_ask(route.shard.id, now)).then_some(route)?
         };
         let others: Vec<_> = route.shard.peers.iter().filter(|peer| peer.store != old).collect();
         let peer = others[turn.checked_rem(others.len())?];
@@ -103,5 +112,22 @@ impl<E: Env> Router<E> {
             _ => {}
         }
         Some(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::{Epoch, Peer, PeerRole, ReplicaId, Shard};
+
+    #[test]
+    fn a_removed_replica_reports_no_leader_although_the_route_still_lists_it() {
+        let peers = [1, 2].map(|id| Peer { replica: ReplicaId(id), store: StoreId(id), role: PeerRole::Voter });
+        let shard = Shard { id: ShardId(7), range: KeyRange::all(), epoch: Epoch::FIRST, peers: peers.into() };
+        let route = ShardRoute { shard, leader: Some(peers[1]), term: 1 };
+        let mut state = State { store: StoreId(1), ..State::default() };
+        assert!(!state.has_replica_of(&route));
+        state.local.insert(ShardId(7), route.clone());
+        assert!(state.has_replica_of(&route));
     }
 }
