@@ -29,14 +29,14 @@ use super::{
         with_failing_calls, wrong,
     },
 };
-use crate::{cluster::Cluster, env::SimEnv, knobs::seeded_rng, world::World};
+use crate::{cluster::Cluster, env::SimEnv, knobs::seeded_rng, workload::transactions::Transactions, world::World};
 
 /// The pause between two points. It is shorter than the product's, since a run is.
-const PAUSE: RangeInclusive<Duration> = Duration::from_millis(50)..=Duration::from_secs(2);
+const PAUSE: RangeInclusive<Duration> = Duration::from_millis(50)..=Duration::from_millis(1500);
 /// A calm cluster gives a point that can be restored within this time. Cuts that were given up last for ten seconds.
 const PATIENCE: Duration = Duration::from_secs(60);
 /// Points of a run that are compared with the model, beside those of full backups.
-const JUDGED_MAX: usize = 12;
+const JUDGED_MAX: usize = 40;
 const SCRATCH: &str = "/scratch";
 
 /// The points and the full backups so far.
@@ -111,7 +111,7 @@ impl Series {
         let mut recorder = self.recorder(world, rng);
         let mut last_error = String::new();
         loop {
-            world.sleep(rng.duration(*PAUSE.start(), *PAUSE.end())).await;
+            world.sleep_until(next_time(world, rng)).await;
             let began = world.now();
             let catalog = self.catalog();
             let is_running = self.full_backups().is_running;
@@ -180,6 +180,21 @@ impl Series {
             last = Some((chain, content));
         }
         Ok(last.expect("a point can be restored"))
+    }
+}
+
+/// The time of the next point. A locked key shows a mistake only if nothing else has changed it since the last point, so
+/// many points come just before a round of transactions, and the next one within it.
+fn next_time(world: &World, rng: &mut Rng) -> Duration {
+    let now = world.now();
+    if !world.knobs().has_transactions() || rng.chance(0.1) {
+        return now + rng.duration(*PAUSE.start(), *PAUSE.end());
+    }
+    let round = world.knobs().get::<Transactions>().transaction_round;
+    let next_round = round * (now.div_duration_f64(round) as u32 + 1);
+    match next_round.checked_sub(round / 3).filter(|before| *before > now) {
+        Some(before) => before,
+        None => next_round + rng.duration(Duration::ZERO, world.knobs().latency_max() * 8),
     }
 }
 
