@@ -112,7 +112,11 @@ fn a_mistake_and_a_disaster_are_undone_up_to_a_point() {
     let series = Series { s3: &s3, node: &node, root: &root };
     within("the new cluster has points", || periods(&series).len() == 2);
     let restore = |options: &[&str], code| s3.ctl(&node, &[&["restore", &root, "--at"], options].concat(), code);
-    assert!(restore(&["latest", "--overwrite"], 1).contains("name one of these times"));
+    for options in [&["latest", "--overwrite"][..], &["latest", "--prefix", "jobs/"]] {
+        assert!(restore(options, 1).contains("name one of these times"));
+    }
+    let third = single(&folder, "");
+    assert!(s3.ctl(&third, &["restore", &root, "--at", "latest"], 1).contains("name one of these times"));
     assert!(restore(&["latest"], 0).contains("the setting max-snapshot-count is 7 now"));
     assert_eq!(rows(&node), expected);
     let exported = asked(&node, "/export?from=lease&bytes=1");
@@ -166,6 +170,10 @@ fn points_count_only_behind_a_full_backup() {
     s3.bucket().objects.get_mut(&last).unwrap().0[bytes.len() / 2] ^= 1;
     assert!(verify("latest", 1).contains("is damaged"));
     verify(&sound, 0);
+    assert!(series.add(&["--keep", "1"]).contains("nothing is pruned"), "the killed command still seems to run");
+    s3.bucket().objects.retain(|key, _| !key.ends_with("/running"));
+    assert!(series.add(&["--keep", "1"]).contains("only `backup --follow` prunes"));
+    verify(&sound, 0);
 }
 
 #[cfg(feature = "encryption")]
@@ -177,20 +185,20 @@ fn an_encrypted_backup_goes_on_without_its_private_key() {
     let node = single(&folder, "");
     let series = Series { s3: &s3, node: &node, root: IN_S3 };
     let (_, key, public) = crate::backup_formats::encrypted::keys(&folder, "key");
-    let start = || {
-        let mut command = s3.command(&node, &["backup", IN_S3, "--follow", "--encrypt-to", &public]);
+    let start = |public: &str| {
+        let mut command = s3.command(&node, &["backup", IN_S3, "--follow", "--encrypt-to", public]);
         command.env("HOME", &folder.0);
         Continuous::of(&series, command)
     };
     let unchanged = String::from_iter((0..20_000).map(|number| format!("{number} ")));
     assert!(node.writes("unchanged", &unchanged));
-    let mut first = start();
+    let mut first = start(&public);
     first.says("the points can be restored");
     next_point(&series);
     signal("-TERM", first.child.id());
     first.child.wait().unwrap();
     assert!(node.writes("changed", "while no command ran"));
-    let _second = start();
+    let mut second = start(&public);
     next_point(&series);
     assert!(points(&s3).iter().all(|(_, bytes)| bytes.starts_with(b"age-encryption") && bytes.len() < 5000));
 
@@ -198,6 +206,29 @@ fn an_encrypted_backup_goes_on_without_its_private_key() {
     assert!(s3.ctl(&new, &["restore", IN_S3, "--at", "latest"], 1).contains("--identity"));
     s3.ctl(&new, &["restore", IN_S3, "--at", "latest", "--identity", &key], 0);
     assert!(rows(&new) == rows(&node));
+
+    signal("-TERM", second.child.id());
+    second.child.wait().unwrap();
+    let (_, other_key, other_public) = crate::backup_formats::encrypted::keys(&folder, "other");
+    start(&other_public).says("the points can be restored");
+    s3.ctl(&new, &["backup", IN_S3, "--verify", "--at", "latest", "--identity", &other_key], 0);
+}
+
+#[test]
+#[ignore = "long: run by `.ci/run`"]
+fn a_lost_chain_begins_anew_and_a_refused_token_ends_the_command() {
+    let folder = Folder::new();
+    let s3 = Server::start();
+    let node = single(&folder, "");
+    let series = Series { s3: &s3, node: &node, root: "series" };
+    let mut continuous = Continuous::start(&series, &[]);
+    continuous.says("the points can be restored");
+    fs::remove_file(format!("{}/000001.rows", node.plan.folder.join(series.path(0)).display())).unwrap();
+    continuous.says("files of the backup are missing");
+    within("a second full backup", || series.summary() == "1:damaged 2");
+    done(&node, &["user", "add", "root", "--role", "admin"]);
+    continuous.says("matrixkv: the backup is refused");
+    assert_eq!(continuous.child.wait().unwrap().code(), Some(1));
 }
 
 #[test]

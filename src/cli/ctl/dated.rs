@@ -61,8 +61,8 @@ pub(super) fn refuse_series(storages: &impl Storage, folder: &Path) -> Result<()
     if names.iter().any(|name| sequence_in(name).is_some()) && !names.iter().any(|name| is_file_of_backup(name)) {
         let folder = printable(&folder.display().to_string());
         return Err(format!(
-            "{folder} has a series of backups: `ctl backups` lists their folders, --keep adds one, and --at names a moment of \
-             those that --follow has made"
+            "{folder} has a series of backups: `ctl backups` lists their folders, and --keep adds one. If `backup --follow` has \
+             made it, add `--at latest` or `--at TIME` to restore or verify it"
         ));
     }
     Ok(())

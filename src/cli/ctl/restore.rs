@@ -11,7 +11,7 @@ use super::{
     dated::{Moment, date, moment},
     file, load,
     marks::Marking,
-    series::{Restorable, open_chain, time_of},
+    series::{Restorable, Target, open_chain, time_of},
     storage::{Formats, Storages},
     tries, usage,
     user::new_token,
@@ -120,16 +120,12 @@ pub(super) async fn restore<E: Env>(env: &E, nodes: &[String], mut args: Restore
             Some(moment) => {
                 let restorable = Restorable::read(&storages, &args.dirs[0])?;
                 let is_whole = selection.is_none() && args.keyspace.is_empty();
-                let target = if is_whole && moment == Moment::Latest {
-                    Some(target_of(env, nodes, Duration::from_secs(args.give_up)).await?)
-                } else {
-                    None
-                };
-                let chain = match target {
-                    Some(target) => restorable.chain_for(moment, target, args.overwrite)?,
-                    None => restorable.chain(moment)?,
-                };
-                open_chain(env, &storages, &chain)?
+                let mut target = None;
+                if is_whole && moment == Moment::Latest {
+                    let cluster = cluster_behind(env, nodes, Duration::from_secs(args.give_up)).await?;
+                    target = Some(Target { cluster, may_have_keys: args.overwrite });
+                }
+                open_chain(env, &storages, &restorable.chain(moment, target)?)?
             }
             None => open(&Marking::new(&storages), &args.dirs).inspect(|backup| note_age(env, &storages, backup))?,
         };
@@ -169,7 +165,7 @@ pub(super) async fn restore<E: Env>(env: &E, nodes: &[String], mut args: Restore
 }
 
 /// The cluster into which a backup is restored. It waits as the restore does, since that cluster may have just been started.
-async fn target_of<E: Env>(env: &E, nodes: &[String], give_up: Duration) -> Result<u64, String> {
+async fn cluster_behind<E: Env>(env: &E, nodes: &[String], give_up: Duration) -> Result<u64, String> {
     let tool = Tool::new(env, nodes, give_up);
     tool.reach().await.map_err(|error| error.to_string())?;
     Ok(tool.get::<Prophet>("/prophet").await?.cluster_id)

@@ -1,6 +1,7 @@
 //! `ctl backup --follow`: records a point every five seconds, and begins a full backup in a new folder when one is due.
 //!
-//! Invariant: the cluster hears of a point only if it can be restored (test `points_count_only_behind_a_full_backup`).
+//! Invariant: the cluster hears of a point only if a chain has led to it from a verified full backup
+//! (test `points_count_only_behind_a_full_backup`).
 
 use std::{
     io,
@@ -8,9 +9,12 @@ use std::{
     time::Duration,
 };
 
+use xxhash_rust::xxh3::xxh3_64;
+
 use super::{
     full::{Following, FullBackup},
     lead::Candidate,
+    member::{Followed, Member},
     moments::Restorable,
     run::{Run, is_full, warn},
     saved_position::SavedPosition,
@@ -33,6 +37,7 @@ use crate::{
         },
         out::print_line,
     },
+    client::denials::Denials,
     env::{Backoff, Env, within},
     http::export::BYTES_MAX,
     types::Instant,
@@ -47,15 +52,14 @@ const POINT_BYTES_MIN: u64 = 1 << 30;
 /// The pause after a full backup has failed. Each try leaves a folder.
 const FULL_BACKOFF_MIN: Duration = Duration::from_secs(5);
 const FULL_BACKOFF_MAX: Duration = Duration::from_secs(600);
-/// The interval of warnings while points fail, and of the looks for another command that follows.
+/// The interval of warnings while points fail, and of the looks for another command and for missing files.
 const MINUTE: Duration = Duration::from_secs(60);
-/// A cluster that has just started may not know its users and its version yet. A longer refusal ends the command, unless
-/// it has made a point.
+/// A cluster that has just started may not know its version yet.
 const REFUSAL_MAX: Duration = Duration::from_secs(10);
 /// The wait for Prophet must not delay the next point.
 const NOTE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Runs until a signal comes, unless its start fails.
+/// Runs until a signal comes, unless its start fails or its token is refused.
 pub(in crate::cli::ctl) async fn follow<E: Env>(env: &E, nodes: &[String], args: &BackupArgs) -> End {
     let (root, storages) = match place(&args.dir).and_then(|root| Ok((root, args.storages(env)?))) {
         Ok(both) => both,
@@ -65,8 +69,8 @@ pub(in crate::cli::ctl) async fn follow<E: Env>(env: &E, nodes: &[String], args:
     let failure: Result<(), String> = async {
         // This refuses a place that has a single backup, before anything is written there.
         Run::next(env, &following.storages, &root).map_err(|error| error.to_string())?;
-        let candidate = Candidate::new(env, &following.storages, &root).map_err(|error| error.to_string())?;
         loop {
+            let candidate = Candidate::new(env, &following.storages, &root).map_err(|error| error.to_string())?;
             if !candidate.leads().map_err(|error| error.to_string())? {
                 eprintln!(
                     "matrixkv: another `backup --follow` writes to {}, so this one waits for its end",
@@ -81,6 +85,10 @@ pub(in crate::cli::ctl) async fn follow<E: Env>(env: &E, nodes: &[String], args:
     }
     .await;
     failure.map_or_else(|why| file::failed(&why), |()| End::Done)
+}
+
+fn recipient_of(args: &BackupArgs) -> Option<u64> {
+    args.encrypt_to.as_ref().map(|key| xxh3_64(key.trim().as_bytes()))
 }
 
 /// The folder that gets the points.
@@ -122,7 +130,8 @@ impl<'a, E: Env> Continuous<'a, E> {
     /// Goes on where the series ends.
     fn resume(following: &'a Following<E>, root: &'a Path) -> Result<Self, String> {
         let Following { env, nodes, storages, args } = following;
-        let Restorable { members, catalog, last_bytes, .. } = Restorable::read(storages, root)?;
+        let Restorable { members, catalog, last_bytes, .. } =
+            Restorable::read_latest(storages, root).map_err(|error| error.to_string())?;
         // In S3 the file of a killed command would keep the next full backup from pruning.
         for member in members.iter().filter(|member| member.follows.is_some() && member.heartbeat.is_some()) {
             storages.remove_file(&root.join(&member.name).join(RUNNING)).map_err(|error| error.to_string())?;
@@ -141,9 +150,11 @@ impl<'a, E: Env> Continuous<'a, E> {
             backoff: Backoff::new(FULL_BACKOFF_MIN, FULL_BACKOFF_MAX),
         };
         let Some((newest, cluster)) = catalog.newest() else { return Ok(continuous) };
-        // A chain with two formats would leave plain rows behind, or need a key that its reader does not expect.
-        let is_encrypted = storages.is_encrypted(&newest.path()).map_err(|error| error.to_string())?;
-        let cluster = cluster.filter(|_| is_encrypted == args.encrypt_to.is_some());
+        // The last key may be lost, which is why there is another one.
+        let has_same_key =
+            |member: &Member| member.follows.is_some_and(|followed| followed.recipient == recipient_of(args));
+        let own = members.iter().find(|member| newest.folder.ends_with(&member.name));
+        let cluster = cluster.filter(|_| own.is_some_and(has_same_key));
         let position = match &continuous.saved_position {
             _ if cluster.is_none() => None,
             Some(saved) => saved.read(env, newest),
@@ -171,24 +182,28 @@ impl<'a, E: Env> Continuous<'a, E> {
         Ok(continuous)
     }
 
+    /// Returns when the series must be read again: another command leads, or files are missing.
     async fn run_while_leading(&mut self, candidate: &Candidate) -> Result<(), String> {
         let env = &self.following.env;
         let mut has_recorded = false;
+        let mut denials = Denials::default();
         // The time of the first failure in a row, and of the last warning.
         let mut failing: Option<(Instant, Instant)> = None;
-        // Two commands that start together may both have found no other.
-        let mut look_at = env.now() + POINT_INTERVAL;
+        // Two commands that start together may both have found no other, so the first looks come sooner.
+        let mut looks = Backoff::new(POINT_INTERVAL, MINUTE);
+        let mut look_at = env.now() + looks.next_delay();
         loop {
             let began = env.now();
             if began >= look_at {
-                if !candidate.leads().unwrap_or(true) {
+                if !candidate.leads().unwrap_or(true) || self.has_lost_chain() {
                     return Ok(());
                 }
-                look_at = began + MINUTE;
+                look_at = began + looks.next_delay();
             }
             let error = match self.record().await {
                 Ok(()) => {
                     has_recorded = true;
+                    denials = Denials::default();
                     if let Some((since, _)) = failing.take() {
                         eprintln!("matrixkv: points are made again, after {:.1?}", env.now().since(since));
                     }
@@ -198,12 +213,16 @@ impl<'a, E: Env> Continuous<'a, E> {
                 Err(error) => error,
             };
             let since = failing.map_or(began, |(since, _)| since);
-            let is_mistake = match &error {
+            let is_denied = matches!(error, PointError::Denied(_));
+            let is_denial_final = denials.are_final(env, &self.following.nodes, is_denied).await;
+            let must_end = match &error {
                 PointError::Nodes(_) => false,
-                PointError::Denied(_) | PointError::Unsupported => began.since(since) >= REFUSAL_MAX,
-                PointError::Storage(error) => !is_full(error.kind()),
+                // Only a restart reads the file of a token again.
+                PointError::Denied(_) => is_denial_final,
+                PointError::Unsupported => !has_recorded && began.since(since) >= REFUSAL_MAX,
+                PointError::Storage(error) => !has_recorded && !is_full(error.kind()),
             };
-            if is_mistake && !has_recorded {
+            if must_end {
                 return Err(error.to_string());
             }
             if failing.is_none_or(|(_, warned)| began.since(warned) >= MINUTE) {
@@ -215,6 +234,20 @@ impl<'a, E: Env> Continuous<'a, E> {
             }
             env.sleep(PAUSE).await;
         }
+    }
+
+    /// Whether a file of the last point's chain was removed, so that no further point could be restored.
+    fn has_lost_chain(&self) -> bool {
+        let is_lost = match Restorable::read_latest(&self.following.storages, self.root) {
+            Ok(series) => {
+                self.is_restorable && self.recorder.last_point().is_some_and(|last| !series.catalog.can_restore(last))
+            }
+            Err(error) => error.kind() == io::ErrorKind::NotFound,
+        };
+        if is_lost {
+            warn(&"files of the backup are missing, so it begins anew");
+        }
+        is_lost
     }
 
     /// Waits for the next point, unless a full backup has become due or has made the chain restorable.
@@ -283,7 +316,7 @@ impl<'a, E: Env> Continuous<'a, E> {
 
     fn begin_folder(&self, cluster: u64) -> io::Result<Folder> {
         let mut run = Run::next(&self.following.env, &self.following.storages, self.root)?;
-        run.follows = Some(cluster);
+        run.follows = Some(Followed { cluster, recipient: recipient_of(&self.following.args) });
         run.begin()?;
         Ok(Folder { path: run.folder(), cluster, stage: Stage::Begun(run) })
     }

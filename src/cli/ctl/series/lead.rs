@@ -1,5 +1,5 @@
 //! Lets only one `ctl backup --follow` write to a series. Each holds a numbered file, and the one with the first number
-//! leads. Two that both believe so do no harm, since each point names the one before it; they only double the cost.
+//! leads. Two may both believe so for a minute, as after a pause of the first. Their chains then fork, and both are sound.
 
 use std::{
     io::{self, ErrorKind},

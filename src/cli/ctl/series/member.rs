@@ -27,9 +27,16 @@ pub(super) struct Begun {
     pub name: String,
     /// Seconds since 1970. They are only shown.
     pub time: u64,
-    /// The cluster of a continuous backup. Its points stay in the folder even if its full backup fails.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub follows: Option<u64>,
+    pub follows: Option<Followed>,
+}
+
+/// The points of a continuous backup in one folder. They stay there even if its full backup fails.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct Followed {
+    pub cluster: u64,
+    /// A hash of the public key for which they are encrypted.
+    pub recipient: Option<u64>,
 }
 
 /// The contents of [`VERIFIED`].
@@ -68,9 +75,10 @@ pub(super) struct Member {
     /// Also true if its folder cannot be listed, and may have an increment.
     pub is_increment: bool,
     pub verified: Option<Verified>,
-    /// Whether it has a folder with points, and [their cluster](Begun::follows).
+    /// Whether it has a folder with points.
     pub has_points: bool,
-    pub follows: Option<u64>,
+    /// `None` unless a continuous backup has made it.
+    pub follows: Option<Followed>,
     /// The last change of its file [`RUNNING`], if it has that.
     pub heartbeat: Option<Duration>,
     /// The files by which other commands may hold it, each with its last change.
@@ -158,7 +166,9 @@ impl Member {
     /// `None` if nothing shows it.
     pub fn cluster(&self) -> Option<u64> {
         let named = self.header.as_ref().and_then(|header| header.cluster);
-        named.or(self.verified.as_ref().map(|verified| verified.cluster)).or(self.follows)
+        named
+            .or(self.verified.as_ref().map(|verified| verified.cluster))
+            .or(self.follows.map(|followed| followed.cluster))
     }
 
     /// Whether a run of this `cluster` has made it, and no command is using it.

@@ -23,7 +23,7 @@ use std::{path::Path, time::Duration};
 pub(super) use self::{
     follow::follow,
     list::list,
-    moments::{Restorable, open_chain, verify_moment},
+    moments::{Restorable, Target, open_chain, verify_moment},
 };
 use self::{
     member::Member,

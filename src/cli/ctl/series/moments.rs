@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    io,
     path::{Path, PathBuf},
     thread,
     time::Duration,
@@ -41,73 +42,100 @@ pub(in crate::cli::ctl) struct Restorable {
     pub(super) last_bytes: u64,
 }
 
+/// The cluster into which all keys are restored.
+#[derive(Clone, Copy)]
+pub(in crate::cli::ctl) struct Target {
+    pub cluster: u64,
+    /// Whether the restore accepts it with keys.
+    pub may_have_keys: bool,
+}
+
+/// `None` unless points can build on the full backup of `member`.
+fn root_in(member: &Member, members: &[Member]) -> Option<Root> {
+    let verified = member.verified.as_ref().filter(|_| member.whole_chain(members).is_some())?;
+    Some(Root { cut: verified.cut.as_ref()?.parse().ok()?, cluster: verified.cluster })
+}
+
 impl Restorable {
     /// It warns of folders that cannot be read.
     pub fn read(storages: &Storages, root: &Path) -> Result<Restorable, String> {
         let members = Survey::of(storages, root).map_err(|error| error.to_string())?.members;
         members.iter().filter_map(Member::why_unreadable).for_each(|why| warn(&why));
+        Ok(Restorable::of(storages, root, members, 0))
+    }
+
+    /// As [`Self::read`], with only the points from the last complete full backup on. A week has 120 pages of names in S3.
+    pub(super) fn read_latest(storages: &Storages, root: &Path) -> io::Result<Restorable> {
+        let members = Survey::of(storages, root)?.members;
+        let first = members.iter().rposition(|member| root_in(member, &members).is_some()).unwrap_or_default();
+        Ok(Restorable::of(storages, root, members, first))
+    }
+
+    fn of(storages: &Storages, root: &Path, members: Vec<Member>, first: usize) -> Restorable {
         let mut points = Vec::new();
         let mut roots = BTreeMap::new();
         let mut last_bytes = 0;
         // A copy of a folder under another name has the same points again.
-        for member in members.iter().filter(|member| member.has_points && member.sequence.is_some()) {
+        for member in members[first..].iter().filter(|member| member.has_points && member.sequence.is_some()) {
             let folder = root.join(&member.name);
             let entries = storages.entries(&folder.join(POINTS)).inspect_err(|error| warn(error)).unwrap_or_default();
             points.extend(entries.iter().filter_map(|entry| Point::named(&folder, &entry.name)));
             last_bytes = entries.iter().map(|entry| entry.bytes).sum();
-            if let Some(verified) = member.verified.as_ref().filter(|_| member.whole_chain(&members).is_some())
-                && let Some(Ok(cut)) = verified.cut.as_ref().map(|cut| cut.parse())
-            {
-                roots.insert(folder, Root { cut, cluster: verified.cluster });
-            }
+            roots.extend(root_in(member, &members).map(|root| (folder, root)));
         }
-        Ok(Restorable { root: root.into(), catalog: Catalog::new(points, &roots), members, last_bytes })
+        Restorable { root: root.into(), catalog: Catalog::new(points, &roots), members, last_bytes }
     }
 
-    /// The points that give `moment`. An error names the nearest periods.
-    pub fn chain(&self, moment: Moment) -> Result<Chain, String> {
+    /// The points that give `moment`. An error names the nearest periods. `target` is the cluster of a whole restore.
+    pub fn chain(&self, moment: Moment, target: Option<Target>) -> Result<Chain, String> {
+        let root = shown(&self.root);
         let Some(latest) = self.catalog.latest(|_| true) else {
             return Err(match self.catalog.newest() {
-                Some(_) => format!(
-                    "no point under {} can be restored, since none has a complete full backup",
-                    shown(&self.root)
-                ),
-                None => format!(
-                    "{} has no points; --at needs the folder or the URL that `backup --follow` was given",
-                    shown(&self.root)
-                ),
+                Some(_) => format!("no point under {root} can be restored, since none has a complete full backup"),
+                None => {
+                    format!("{root} has no points; --at needs the folder or the URL that `backup --follow` was given")
+                }
             });
         };
-        let Moment::At(time) = moment else {
-            if let Some((newest, None)) = self.catalog.newest() {
-                warn(&format!(
-                    "the later points, up to {}, lack a complete full backup or a point before them",
-                    newest.date()
-                ));
-            }
-            return Ok(latest);
-        };
-        self.catalog.at(time).ok_or_else(|| self.refusal(time))
+        match moment {
+            Moment::At(time) => self.catalog.at(time).ok_or_else(|| self.refusal(time)),
+            Moment::Latest => self.wanted_by_latest(latest, target),
+        }
     }
 
-    /// As [`Self::chain`], to replace all keys of the cluster `target`. After a disaster the continuous backup goes on with
-    /// the new, empty cluster, and its latest point is not the one that is wanted.
-    pub fn chain_for(&self, moment: Moment, target: u64, may_have_keys: bool) -> Result<Chain, String> {
-        let chain = self.chain(moment)?;
-        let of_other = self.catalog.latest(|cluster| cluster != target);
-        let Some(of_other) = of_other.filter(|_| moment == Moment::Latest && chain.cluster == target) else {
-            return Ok(chain);
-        };
-        let other = ClusterId(of_other.cluster);
-        if may_have_keys {
-            return Err(format!(
-                "the latest point, {}, is of the cluster into which you restore, and the latest one of the earlier {other} is {}; name one of these times with --at",
-                chain.last().date(),
-                of_other.last().date()
+    /// After a disaster the continuous backup goes on with the new cluster, which is empty or half restored. So the `latest`
+    /// point of a series with several clusters may not be the one that is wanted.
+    fn wanted_by_latest(&self, mut latest: Chain, target: Option<Target>) -> Result<Chain, String> {
+        if let Some((newest, None)) = self.catalog.newest() {
+            warn(&format!(
+                "the later points, up to {}, lack a complete full backup or a point before them",
+                newest.date()
             ));
         }
-        eprintln!("matrixkv: the latest points are of the cluster into which you restore, so those of {other} count");
-        Ok(of_other)
+        let mut ends: BTreeMap<u64, Duration> =
+            self.catalog.periods().iter().map(|period| (period.cluster, period.to)).collect();
+        let own = target.filter(|target| target.cluster == latest.cluster);
+        if let Some(Target { cluster, may_have_keys: false }) = own
+            && let Some(earlier) = self.catalog.latest(|other| other != cluster)
+        {
+            eprintln!("matrixkv: the latest points are of the cluster into which you restore, so they are passed over");
+            ends.remove(&cluster);
+            latest = earlier;
+        }
+        let has_keys =
+            |member: &Member| member.verified.as_ref().is_some_and(|it| it.cluster == latest.cluster && it.keys > 0);
+        let is_new =
+            !self.members.iter().any(has_keys) || target.is_some_and(|target| target.cluster == latest.cluster);
+        if ends.len() == 1 || !is_new {
+            return Ok(latest);
+        }
+        let ends =
+            Vec::from_iter(ends.iter().map(|(cluster, end)| format!("{} of {}", date(*end), ClusterId(*cluster))));
+        Err(format!(
+            "the series has several clusters, and the latest one may be empty or half restored. Their last points are {}; name \
+             one of these times with --at",
+            ends.join(", and ")
+        ))
     }
 
     fn refusal(&self, time: Duration) -> String {
@@ -117,7 +145,8 @@ impl Restorable {
         let describe = |period: &Period| format!("from {} to {}", date(period.from), date(period.to));
         let nearest = Vec::from_iter(before.into_iter().chain(after).map(describe));
         let verb = if nearest.len() == 1 { "period is" } else { "periods are" };
-        format!("{} cannot be restored; the nearest {verb} {}", date(time), nearest.join(", and "))
+        let hint = if after.is_none() { ". `--at latest` gives the last point" } else { "" };
+        format!("{} cannot be restored; the nearest {verb} {}{hint}", date(time), nearest.join(", and "))
     }
 }
 
@@ -164,7 +193,7 @@ pub(in crate::cli::ctl) fn verify_moment(env: &impl Env, args: &BackupArgs, mome
         Ok(both) => both,
         Err(why) => return usage(&why),
     };
-    let chain = Restorable::read(&storages, &root).and_then(|restorable| restorable.chain(moment));
+    let chain = Restorable::read(&storages, &root).and_then(|restorable| restorable.chain(moment, None));
     let verified = chain.and_then(|chain| report_soundness(&open_chain(env, &storages, &chain)?));
     verified.map_or_else(|why| file::failed(&why), |()| End::Done)
 }

@@ -8,7 +8,7 @@ use std::{
 };
 
 use super::{
-    member::{Begun, Member, Survey, Verified},
+    member::{Begun, Followed, Member, Survey, Verified},
     origin::Origin,
     prune,
 };
@@ -34,8 +34,8 @@ pub(super) struct Run {
     name: String,
     time: Duration,
     hold: Option<Box<dyn Send>>,
-    /// The cluster whose points it will have.
-    pub follows: Option<u64>,
+    /// `None` unless it is a continuous backup's.
+    pub follows: Option<Followed>,
     /// The names of the backups that a [copy](super::origin) of the cluster has made.
     of_copies: BTreeSet<String>,
 }
@@ -88,6 +88,7 @@ impl Run {
     /// Takes the folder of an earlier run, to add points to it.
     pub fn resume(storages: &Storages, root: &Path, member: &Member) -> io::Result<Run> {
         let mut run = Run::named(storages, root, member.name.clone(), member.time);
+        run.follows = member.follows;
         run.hold = Some(storages.hold(&run.folder().join(RUNNING))?);
         Ok(run)
     }
@@ -222,6 +223,14 @@ impl Run {
         prune::warnings(&after.members, cluster).iter().for_each(|warning| warn(warning));
         for member in prune::surplus(&after.members, cluster, keep)? {
             let folder = self.root.join(&member.name);
+            // This run does not know for how many days the points are wanted.
+            if member.has_points && self.follows.is_none() {
+                warn(&format!(
+                    "{} has the points of a continuous backup, which only `backup --follow` prunes",
+                    member.name
+                ));
+                continue;
+            }
             // A reader may have come while the later backups were removed. It may need any of the earlier ones too.
             if Member::read(&self.storages, &self.root, &member.name).is_some_and(|now| self.is_in_use(&now, after.now))
             {

@@ -21,7 +21,8 @@ const GAP_MAX: Duration = Duration::from_secs(30);
 pub struct Point {
     /// The folder of the full backup beside which it lies.
     pub folder: PathBuf,
-    /// One more than that of the point before. An upload without an answer may leave two points with one number.
+    /// Its seconds since 1970, or more if that is needed to exceed the number of the point before. So the numbers order the
+    /// points of a chain through any jump of the clock, and those of two writers by their times.
     pub number: u64,
     /// Whole seconds since 1970, not before its cut.
     pub time: Duration,
@@ -58,7 +59,7 @@ impl Point {
     /// `NUMBER-TIME-CUT-SINCE.point`.
     pub fn name(&self) -> String {
         let since = self.since.map_or(NO_LINK.into(), |cut| cut.to_string());
-        format!("{:09}-{}-{}-{since}{EXTENSION}", self.number, self.date().replace(['-', ':'], ""), self.cut)
+        format!("{:010}-{}-{}-{since}{EXTENSION}", self.number, self.date().replace(['-', ':'], ""), self.cut)
     }
 
     /// Its time in the form of RFC 3339.
@@ -128,20 +129,21 @@ impl Catalog {
     /// `roots` has the complete full backups by their folders.
     pub fn new(mut points: Vec<Point>, roots: &BTreeMap<PathBuf, Root>) -> Catalog {
         points.sort_by_key(|point| (point.number, point.time));
-        // The id of a cut is too short to be unique among the points of a week.
-        let mut places: BTreeMap<(u64, CutId), (usize, u64)> = BTreeMap::new();
+        // The id of a cut is too short to be unique among the points of a week, so the last point with it counts.
+        let mut places: BTreeMap<CutId, (usize, u64)> = BTreeMap::new();
         let mut catalog = Catalog { points: Vec::new() };
         for (place, point) in points.into_iter().enumerate() {
             let root = roots.get(&point.folder).filter(|root| root.cut == point.cut);
-            let before = point.number.checked_sub(1).zip(point.since).and_then(|link| places.get(&link));
+            let before = point.since.and_then(|cut| places.get(&cut));
             let restorable = match (root, before) {
                 (Some(root), _) => Some(Restorable { before: None, cluster: root.cluster }),
                 (None, Some(&(before, cluster))) => Some(Restorable { before: Some(before), cluster }),
                 (None, None) => None,
             };
-            if let Some(Restorable { cluster, .. }) = restorable {
-                places.insert((point.number, point.cut), (place, cluster));
-            }
+            match restorable {
+                Some(Restorable { cluster, .. }) => places.insert(point.cut, (place, cluster)),
+                None => places.remove(&point.cut),
+            };
             catalog.points.push((point, restorable));
         }
         catalog
@@ -150,6 +152,11 @@ impl Catalog {
     /// The point that was made last, and its cluster if it can be restored.
     pub fn newest(&self) -> Option<(&Point, Option<u64>)> {
         self.points.last().map(|(point, restorable)| (point, restorable.map(|restorable| restorable.cluster)))
+    }
+
+    /// Whether `point` is there, with all that it builds on.
+    pub fn can_restore(&self, point: &Point) -> bool {
+        self.restorable().rev().any(|(_, restorable, _)| restorable == point)
     }
 
     fn restorable(&self) -> impl DoubleEndedIterator<Item = (usize, &Point, u64)> {
@@ -216,10 +223,10 @@ mod tests {
 
     #[test]
     fn a_name_is_read_as_it_was_written() {
-        let name = "000000017-20270104T125003Z-00000000000000ab-first.point";
+        let name = "0000000017-20270104T125003Z-00000000000000ab-first.point";
         let point = Point::named(Path::new("b"), name).unwrap();
         assert_eq!((point.number, point.date(), point.since), (17, "2027-01-04T12:50:03Z".into(), None));
-        assert!(!is_point(&name.replace("Z", "Z (copy)")) && !is_point(&name.replace("000000017", "17")));
+        assert!(!is_point(&name.replace("Z", "Z (copy)")) && !is_point(&name.replace("0000000017", "17")));
     }
 
     #[test]

@@ -90,6 +90,7 @@ pub struct Recorder<E: Env> {
     client: Client<E>,
     storage: Arc<dyn Storage>,
     page_bytes: u32,
+    /// The least number of the next point.
     next_number: u64,
     last: Option<Last>,
     /// The JSON of the users and settings in the chain, if this recorder has written them.
@@ -120,6 +121,11 @@ impl<E: Env> Recorder<E> {
         self.next_number = newest.number + 1;
         let cluster = position.as_ref().map(Position::cluster).or(cluster);
         self.last = cluster.map(|cluster| Last { point: newest.clone(), cluster, position });
+    }
+
+    /// The point to which the next one links.
+    pub fn last_point(&self) -> Option<&Point> {
+        self.last.as_ref().map(|last| &last.point)
     }
 
     /// Takes the cut for the next point.
@@ -175,10 +181,11 @@ impl<E: Env> Recorder<E> {
             self.storage.lock_folder(&folder.join(POINTS).join(LOCK), &is_made_by_recorder)?;
             self.prepared = Some(folder.into());
         }
+        let seconds = snapshot.time.as_secs() + u64::from(snapshot.time.subsec_nanos() > 0);
         let mut point = Point {
             folder: folder.into(),
-            number: self.next_number,
-            time: Duration::from_secs(snapshot.time.as_secs() + u64::from(snapshot.time.subsec_nanos() > 0)),
+            number: self.next_number.max(seconds),
+            time: Duration::from_secs(seconds),
             cut: snapshot.cut,
             since: None,
         };
@@ -204,7 +211,7 @@ impl<E: Env> Recorder<E> {
         };
         let bytes = writer.finish(&point)?;
         // Only a durable point advances the position.
-        self.next_number += 1;
+        self.next_number = point.number + 1;
         self.last = Some(Last { point: point.clone(), cluster: position.cluster(), position: Some(position.clone()) });
         self.metadata = Some(metadata);
         Ok(Recorded { point, bytes })
