@@ -10,4 +10,4 @@ scripts() { find .cargo .ci cfg docker examples sim src tests -name "$1" | grep 
 scripts '*.sh' | xargs "$tools/bin/shellcheck" --external-sources
 scripts '*.py' | xargs "$tools/bin/ruff" check --no-cache
 # Tests need no annotations.
-scripts '*.py' | grep -v '/test_' | xargs -n 1 "$tools/bin/mypy" --strict --cache-dir "$tools/cache"
+scripts '*.py' | grep -v '/test_' | MYPYPATH=examples xargs -n 1 "$tools/bin/mypy" --strict --cache-dir "$tools/cache"

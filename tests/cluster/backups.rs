@@ -122,9 +122,8 @@ fn a_restore_warns_of_a_token_that_will_stop_working_and_of_old_values() {
         assert_eq!(code, 0, "{warnings}");
         warnings
     };
-    assert!(
-        warnings(&old, &root, &["--prefix", "k"]).contains("less than a minute ago. Its keys come back with their old")
-    );
+    let in_part = warnings(&old, &root, &["--prefix", "k"]);
+    assert!(in_part.contains("less than a minute ago") && in_part.contains("keys come back with their old values"));
     assert!(warnings(&new, "rotated", &["--dry-run"]).contains("this token will stop working"));
     assert!(!warnings(&new, &root, &["--dry-run"]).contains("this token"));
     // The way that the warning names.

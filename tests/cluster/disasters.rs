@@ -311,7 +311,7 @@ fn keys_were_deleted_by_mistake() {
 
 #[test]
 fn all_disks_are_lost() {
-    let [restore] = commands("All disks are lost");
+    let [restore, latest] = commands("All disks are lost");
     let backup = "matrixkv ctl backup DIR";
     assert!(include_str!("../../docs/backups.md").lines().any(|line| line == backup));
     let folder = Folder::new();
@@ -344,6 +344,8 @@ fn all_disks_are_lost() {
     nodes.into_iter().for_each(|node| fs::remove_dir_all(node.kill().data()).unwrap());
 
     let new = single(&folder, "");
+    // `backup_points.rs` restores a continuous backup.
+    assert_output(ask(&new, latest, &[]), 1, "has no points");
     assert_output(ask(&new, restore, &[]), 0, "301 of 301 keys");
     for n in 0..300 {
         let (key, value) = pair(n);

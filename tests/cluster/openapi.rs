@@ -143,7 +143,7 @@ impl Described {
 fn each_example_is_served_to_the_described_role() {
     let folder = Folder::new();
     let described = Described::new(&folder);
-    let ids = described.ids();
+    let mut ids = described.ids();
     let added = done(&described.node, &["-o", "json", "user", "add", "root", "--role", "admin"]);
     let root = serde_json::from_str::<Value>(&added).unwrap()["token"].as_str().unwrap().to_owned();
     let header = |token: &str| format!("authorization: Bearer {token}\r\n");
@@ -155,6 +155,10 @@ fn each_example_is_served_to_the_described_role() {
     }
     let restore = Request::new("PUT", "/kv/greeting", &header(&root), b"hello");
     for (method, path, operation) in routes(&described.api) {
+        if operation["requestBody"]["content"]["application/json"]["example"]["cut"].is_string() {
+            let cut = described.ask(&Request::new("POST", "/cuts", &header(&root), b""));
+            ids["cut"] = serde_json::from_str::<Value>(&cut.body).unwrap()["cut"].take();
+        }
         let example = |head: String| Request { head, ..described.example(&method, path, operation, &ids) };
         let mut head = String::new();
         if let Some(needed) = operation["security"][0]["token"][0].as_str() {
