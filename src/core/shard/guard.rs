@@ -33,6 +33,9 @@ pub(crate) const OVERDUE_MILLIS: u64 = 10;
 #[derive(Debug, PartialEq, Eq)]
 pub struct NotOwned;
 
+/// Some keys, and the start of the next page.
+type KeyPage = (Vec<Bytes>, Option<Bytes>);
+
 impl KvMachine {
     /// Whether reads and cuts may take this shard's keys for current. Those of a frozen shard may have changed
     /// in its left neighbour.
@@ -203,13 +206,12 @@ impl<'a> ShardView<'a> {
         Ok(scanned.map(|(next, _)| (bytes, next)))
     }
 
-    /// The first keys of `range` that a transaction may write, and the start of the next page. It looks at about
-    /// `rows_max` rows, and shows no value.
+    /// The first keys of `range` that a transaction may write. It looks at about `rows_max` rows, and shows no value.
     pub(crate) fn locked_keys(
         &self,
         range: &KeyRange,
         rows_max: usize,
-    ) -> Result<Result<(Vec<Bytes>, Option<Bytes>), NotOwned>, EngineError> {
+    ) -> Result<Result<KeyPage, NotOwned>, EngineError> {
         if !self.owner_of(&range.start)?.is_some_and(|machine| machine.shard().range.covers(range)) {
             return Ok(Err(NotOwned));
         }
