@@ -151,7 +151,7 @@ impl Trial {
     /// Scans all shards through `node`, once the prober's writes have stopped the store with the hung disk. The scan meets
     /// that store in one shard after the other, and must not wait at each.
     async fn scan(&self, node: usize, until: Duration) -> Result<Served, String> {
-        let (world, began, words) = (&self.world, self.world.now(), format!("a scan through node{node}"));
+        let (world, words) = (&self.world, format!("a scan through node{node}"));
         sleep(world.knobs().election_timeout() / 2).await;
         while Call::get("/scan").to(world, node).await.status() != Some(200) {
             if world.now() >= until {
@@ -159,9 +159,7 @@ impl Trial {
             }
             sleep(GLANCE).await;
         }
-        // The bound is for one shard.
-        let at = world.now().saturating_sub(bounds::scan_time(world.knobs(), world.model().shards.count()));
-        Ok(Served { words, at: at.max(began), unanswered: Duration::ZERO })
+        Ok(Served { words, at: world.now(), unanswered: Duration::ZERO })
     }
 
     /// The others name the node, and one that is cut off is not ready, closes its Redis port and shows no leader.
@@ -214,7 +212,12 @@ impl Trial {
         let scans = try_join_all(healthy.iter().filter(|_| is_hung).map(|node| self.scan(*node, until)));
         let serving = pin!(async {
             let (keys, scans) = join(self.prober.serve_each_key(&healthy, deposed, until), scans).await;
-            Ok(keys?.into_iter().chain(scans?))
+            let is_excused = self.fault.is_silent() && !is_hung;
+            let keys =
+                keys?.into_iter().map(move |key| (if is_excused { key.unanswered } else { Duration::ZERO }, key));
+            // The bound is for one shard.
+            let scan_time = bounds::scan_time(knobs, world.model().shards.count());
+            Ok(keys.chain(scans?.into_iter().map(move |scan| (scan_time, scan))))
         });
         let mut elections = vec![began];
         let served = async { select(serving, pin!(self.note_elections(&led, &mut elections))).await.factor_first().0 };
@@ -222,10 +225,9 @@ impl Trial {
         let leaderless = if is_hung { BTreeMap::new() } else { led.clone() };
         let (elected, served) = join(self.demand_successors(leaderless), served).await;
         let mut last = began;
-        for Served { words, at, unanswered } in elected.and(served)? {
+        for (excused, Served { words, at, .. }) in elected.and(served)? {
             let elected = elections.iter().rfind(|elected| **elected <= at).expect("the first one is the fault");
-            let is_excused = self.fault.is_silent() && !is_hung;
-            let took = (at - *elected).saturating_sub(if is_excused { unanswered } else { Duration::ZERO });
+            let took = (at - *elected).saturating_sub(excused);
             if took > bound {
                 let (took, bound) = (show::time(took), show::time(bound));
                 return Err(format!("{words} is served {took} after the last election, instead of {bound} at most"));
