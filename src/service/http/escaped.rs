@@ -170,7 +170,12 @@ impl Form {
         // Most values need neither a check of their UTF-8 nor an escape. A fold has no early end, so the compiler looks
         // at many bytes at once.
         let is_plain = |byte: u8| (b' '..0x80).contains(&byte) & (byte != b'"') & (byte != b'\\');
-        if matches!(self, Form::Text) && bytes.iter().fold(true, |are_plain, byte| are_plain & is_plain(*byte)) {
+        let may_be_plain = match self {
+            Form::Text => true,
+            Form::Base64 => false,
+            Form::Row => !bytes.starts_with(b"#"),
+        };
+        if may_be_plain && bytes.iter().fold(true, |are_plain, byte| are_plain & is_plain(*byte)) {
             // The rest of a short answer fits too.
             out.reserve(bytes.len() + 64);
             return out.extend_from_slice(bytes);
@@ -235,6 +240,15 @@ impl HttpBody for Streamed {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_row_of_ascii_is_escaped_like_any_other() {
+        for row in (0..0x80).flat_map(|byte| [[byte, b'v'], [b'v', byte]]) {
+            let mut json = Vec::new();
+            Form::Row.write(&row, &mut json);
+            assert_eq!([b"\"", &json[..], b"\""].concat(), serde_json::to_vec(&rows::escape(&row)).unwrap());
+        }
+    }
 
     #[test]
     fn the_pieces_of_a_value_add_up_to_the_whole() {

@@ -121,6 +121,7 @@ async fn page<E: Env>(front: &Exporter<E>, asked: Result<Asked, ApiError>) -> Re
 pub(super) fn write_page<E: Env>(front: &Front<E>, mut page: Exported, is_of_cut: bool) -> Result<Response, Full> {
     const START: &str = r#"{"rows":""#;
     let mut json = Escaped::new(front);
+    json.expect(page.rows.iter().map(|(key, value)| key.len() + value.len() + r"\t\n".len()).sum());
     json.raw(START);
     for (key, value) in std::mem::take(&mut page.rows) {
         json.add(Form::Row, &key)?;
