@@ -64,7 +64,7 @@ restore --at latest
 audit bank/ $disaster
 ctl "$all" verify "$work/jobs" || fail "the restored cluster lacks keys"
 
-point=$(s3 'backups?list-type=2&prefix=bank/' | grep -o 'bank/[^<]*\.point' | sed -n 2p)
+point=$(s3 'backups?list-type=2&prefix=bank' | grep -o 'bank/[^<]*\.point' | sed -n 2p)
 s3 "backups/$point" | age -d -i "$work/key" | gunzip >"$work/point"
 grep -q '^bank/' "$work/point" || fail "age does not open a point"
 cat "$work/node$backup.log"

@@ -115,5 +115,6 @@ log = [int(token) for token in Session().txn([], {"op": "get", "key": "log"})["r
 assert len(log) > 5 and log == sorted(tokens), "each write is done once, and none under an older token"
 assert len(set(log)) == len(log), "a token is granted twice"
 granted = [token for _, token in sorted(revisions)]
-assert len(granted) > 5 and granted == sorted(set(granted)), "no write to etcd's keys is done under an older token"
+assert granted == sorted(set(granted)), f"no write to etcd's keys is done under an older token: {granted}"
+assert len(granted) > 5, f"too few of aetcd's locks were granted to judge them: {granted}"
 print(f"{len(log)} guarded writes under ctl lock, {len(granted)} under aetcd's lock, {len(numbers)} sales")
