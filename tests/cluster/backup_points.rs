@@ -94,6 +94,7 @@ fn a_mistake_and_a_disaster_are_undone_up_to_a_point() {
     done(&node, &["split", "k"]);
     done(&node, &["config", "set", "max-snapshot-count", "7"]);
     let before_mistake = next_point(&series);
+    assert_eq!(node.request("POST", "/backups", br#"{"command":"point","age-ms":99999999999999}"#).status, 400);
     assert!(asked(&node, "/status")["last-point"].is_u64());
     assert!(node.request("GET", "/metrics", b"").body.contains("matrixkv_last_point_timestamp_seconds 1"));
     drop(first);

@@ -111,7 +111,8 @@ impl<E: Env> Exporter<E> {
     /// seconds, so it has only the cuts.
     pub async fn note_point(&self, age: Duration) -> Result<(), Error> {
         self.router.demand_version(ClusterVersion::POINTS)?;
-        let time = self.env.unix_time().saturating_sub(age).as_secs();
+        let too_old = || Error::new(Cause::Invalid, "age-ms: the point would be of a time before 1970");
+        let time = self.env.unix_time().checked_sub(age).ok_or_else(too_old)?.as_secs();
         self.router.command_prophet(ProphetRequest::NotePoint(time)).await?;
         self.metrics.last_point(time);
         Ok(())
