@@ -105,6 +105,9 @@ def pages_and_streams() -> None:
     cut = call("begin_cut").cut
     assert call("scan", cut=cut).rows
     assert call("export", cut=cut).ttls
+    shard = call("export_revisions", body=models.RevisionsRequest(cut=cut)).shards[0]
+    call("export_changes", body=models.ChangesRequest(cut=cut, range_=models.EscapedRange("", ""), after=shard.revision))
+    assert call("export_rows", body=models.RowsRequest(cut=cut, keys=["a"])).rows
     call("end_cut", cut=cut)
     rest = call("export", bytes_=1).next_
     call("export", from_=rest.from_, view=rest.view)

@@ -134,6 +134,9 @@ def limits_fixed_window(new: str) -> None:
 
 
 def is_outage(error: BaseException) -> bool:
+    # aiocache raises "Value is not an integer" for any error that an increment gets.
+    if isinstance(error, TypeError) and isinstance(error.__context__, redis.ResponseError):
+        error = error.__context__
     is_ours = isinstance(error, redis.ResponseError) and any(name in str(error) for name in ("UNKNOWN", "NOTDONE"))
     return is_ours or isinstance(error, (redis.ConnectionError, TimeoutError, Suppressed))
 
