@@ -260,7 +260,7 @@ mod tests {
                 is_locked: false,
                 value_hash: value.map(|value| xxh3_64(value.as_bytes())),
             };
-            let fact = Fact::Wrote { shard: ShardId(3), replica: ReplicaId(1), index, command: 0, change };
+            let fact = Fact::Wrote { shard: ShardId(3), replica: ReplicaId(1), index, command: 0, step: 0, change };
             model.fact(0, secs(10 * index), &fact);
         }
         requests.judge(&model, &KeyRange::of_key(b"unknown")).pop().map(|violation| violation.message)

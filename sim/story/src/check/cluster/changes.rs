@@ -97,13 +97,14 @@ impl Changes {
     /// `node` reports `fact`.
     pub fn fact(&mut self, node: usize, at: Duration, fact: &Fact) {
         match fact {
-            Fact::Wrote { index, command, change: row, .. } => {
+            Fact::Wrote { index, command, step, change: row, .. } => {
                 let Some(change) = Change::of(row) else { return };
                 let is_of_transaction = matches!(row.cause, Cause::Transaction { .. });
                 let content = Content { hash: row.value_hash, has_ttl: row.after.expiry.is_some(), is_of_transaction };
                 let reports = Reports { at, losses: row.epoch.losses(), nodes: 0, content };
                 let of_key = self.of_keys.entry(row.key.clone()).or_default();
-                of_key.entry(Place::of_change(*index, *command, row)).or_insert((change, reports)).1.nodes |= bit(node);
+                of_key.entry(Place::of_change(*index, *command, *step, row)).or_insert((change, reports)).1.nodes |=
+                    bit(node);
             }
             Fact::RangeDeleted { shard, index, command, epoch, range, .. } => {
                 let reports = Reports { at, losses: epoch.losses(), nodes: 0, content: Content::default() };

@@ -18,11 +18,12 @@ pub(crate) struct Place {
     pub command: u32,
     /// A command removes an expired or deleted value before its own change of that key.
     pub is_own: bool,
+    pub step: u32,
 }
 
 impl Place {
     pub fn of_command(epoch: Epoch, index: u64, command: u32) -> Place {
-        Place { epoch_version: epoch.version, index, command, is_own: true }
+        Place { epoch_version: epoch.version, index, command, is_own: true, step: 0 }
     }
 
     /// The place behind the last command that a replica has applied.
@@ -30,9 +31,9 @@ impl Place {
         Place::of_command(epoch, applied, u32::MAX)
     }
 
-    pub fn of_change(index: u64, command: u32, change: &RowChange) -> Place {
+    pub fn of_change(index: u64, command: u32, step: u32, change: &RowChange) -> Place {
         let is_own = !matches!(change.cause, Cause::Expiry | Cause::Sweep);
-        Place { is_own, ..Place::of_command(change.epoch, index, command) }
+        Place { is_own, step, ..Place::of_command(change.epoch, index, command) }
     }
 }
 
@@ -91,7 +92,7 @@ impl Rows {
     }
 
     pub(super) fn fact(&mut self, fact: &Fact) {
-        let Fact::Wrote { shard, index, command, ref change, .. } = *fact else { return };
+        let Fact::Wrote { shard, index, command, step, ref change, .. } = *fact else { return };
         let RowChange { key, epoch, is_locked, after, time, .. } = change;
         let left = Left {
             shard,
@@ -101,7 +102,7 @@ impl Rows {
             has_row: after.hash != 0,
             ttl_left: after.expiry.map(|expiry| expiry.saturating_sub(*time)),
         };
-        self.chains.entry(key.clone()).or_default().insert(Place::of_change(index, command, change), left);
+        self.chains.entry(key.clone()).or_default().insert(Place::of_change(index, command, step, change), left);
         self.last_written = Some(key.clone());
     }
 }

@@ -90,8 +90,8 @@ impl Check for Keys {
                 self.recovered.push((range.clone(), epoch.losses()));
                 None
             }
-            Fact::Wrote { shard, replica, index, command, ref change } => {
-                let place = Place::of_change(index, command, change);
+            Fact::Wrote { shard, replica, index, command, step, ref change } => {
+                let place = Place::of_change(index, command, step, change);
                 if self.is_doubtful(change) {
                     return None;
                 }
@@ -310,7 +310,10 @@ mod tests {
     }
 
     fn apply(keys: &mut Rig<Keys>, replica: u64, index: u64, change: RowChange) -> Found {
-        keys.fact(0, &Fact::Wrote { shard: ShardId(3), replica: ReplicaId(replica), index, command: 0, change })
+        keys.fact(
+            0,
+            &Fact::Wrote { shard: ShardId(3), replica: ReplicaId(replica), index, command: 0, step: 0, change },
+        )
     }
 
     /// The first violation when one replica applies these changes.
@@ -328,6 +331,21 @@ mod tests {
         };
         assert_eq!(after_split(8), None);
         assert!(after_split(7).unwrap().ends_with("writes version 7 after version 7"));
+    }
+
+    #[test]
+    fn each_step_of_a_command_finds_the_row_of_the_step_before() {
+        let second_finds = |version| {
+            let mut keys = Rig::<Keys>::default();
+            let changes = [change(WRITE, 0, NONE, value(1)), change(WRITE, 0, value(version), value(2))];
+            assert_eq!(apply(&mut keys, 1, 5, change(WRITE, 0, NONE, NONE)), None);
+            let (shard, replica) = (ShardId(3), ReplicaId(1));
+            (0..).zip(changes).find_map(|(step, change)| {
+                keys.fact(0, &Fact::Wrote { shard, replica, index: 6, command: 0, step, change })
+            })
+        };
+        assert_eq!(second_finds(1), None);
+        assert!(second_finds(9).unwrap().1.contains("is the odd replica"));
     }
 
     #[test]

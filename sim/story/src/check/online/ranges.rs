@@ -320,7 +320,7 @@ mod tests {
             is_locked: true,
             value_hash: None,
         };
-        let wrote = Fact::Wrote { shard: right.id, replica: ReplicaId(22), index: 9, command: 0, change };
+        let wrote = Fact::Wrote { shard: right.id, replica: ReplicaId(22), index: 9, command: 0, step: 0, change };
         assert!(ranges.fact(1, &wrote).is_some(), "it is back");
         assert!(ranges.fact(0, &destroyed(1, 11)).is_some(), "a member of the living shard");
     }

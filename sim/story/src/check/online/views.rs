@@ -140,7 +140,7 @@ mod tests {
         let cause = Cause::Write { id: None, is_done: true };
         let change =
             RowChange { key: "k".into(), epoch, time: 0, cause, before, after, is_locked: false, value_hash: None };
-        views.fact(0, &Fact::Wrote { shard: SHARD, replica, index: 6, command: 0, change });
+        views.fact(0, &Fact::Wrote { shard: SHARD, replica, index: 6, command: 0, step: 0, change });
         views.fact(
             0,
             &Fact::RangeDeleted { shard: SHARD, replica, index: 8, command: 0, epoch, range: KeyRange::all() },
