@@ -79,6 +79,13 @@ impl Caller {
         Caller { window: Some(NARROW_WINDOW), ..self }
     }
 
+    /// Its next calls have the usual window.
+    pub fn widen(&mut self) {
+        if self.window.take().is_some() {
+            self.connections.clear();
+        }
+    }
+
     /// Pauses between two calls.
     pub async fn think(&mut self, at_most: Duration) {
         self.world.think(self.rng.duration(millis(1), at_most)).await;

@@ -84,6 +84,8 @@ impl Watcher {
             self.follow(until.min(end_at), i64::MAX).await;
         }
         self.is_slow = false;
+        // One large revision may need more time through a narrow window than a stream has.
+        self.caller.widen();
     }
 
     /// Fails unless one more stream brings the watcher to `revision`.
