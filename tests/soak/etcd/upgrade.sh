@@ -59,6 +59,9 @@ within 60 "the release has a history" has_puts 20
 roll "$new" stop
 roll "$old" stop
 roll "$new" kill_hard
+# Prophet learns the builds from heartbeats, and the kills may have left it without a leader.
+shows_new_builds() { all_ctl -o json upgrade | jq -e '."newest-version" as $newest | all(.nodes[]; .build == $newest)'; }
+within 60 "all nodes are known to run the new build" shows_new_builds
 all_ctl upgrade --finish || fail "the upgrade does not become final"
 within 60 "puts succeed after the upgrade" has_puts $(($(puts) + 20))
 touch "$work/stop"
