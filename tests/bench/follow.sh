@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # The rate of 256 writers without and with `ctl backup --follow`, in two clusters that take turns. Needs the release binary and cc.
-#   ROUNDS=N LASTS=N   the turns of each cluster, and their seconds (default 3 and 20)
+#   ROUNDS=N LASTS=N   the rounds, of three turns for each cluster, and the seconds of a turn (default 3 and 10)
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 # shellcheck source=tests/bench/stores.sh
@@ -17,12 +17,13 @@ done
 launch $backup "$binary" ctl --node "$(each http | paste -sd ,)" backup "$work/series" --follow
 within 60 "the first full backup is complete" grep -q 'can be restored' "$work/node$backup.log"
 
-for _ in $(seq "${ROUNDS:-3}"); do
+# The speed of a machine drifts by more than a backup costs, so the turns are many and short.
+for _ in $(seq $((3 * ${ROUNDS:-3}))); do
     for name in alone followed; do
         use_cluster $name
         await_calm
         nodes_before=$(each cpu_of | sum) backup_before=$(cpu_of $backup)
-        result=$(ask set 256 "${LASTS:-20}")
+        result=$(ask set 256 "${LASTS:-10}")
         echo "$result $(($(each cpu_of | sum) - nodes_before)) $(($(cpu_of $backup) - backup_before))" >>"$work/$name"
     done
 done
