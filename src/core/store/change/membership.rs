@@ -195,13 +195,17 @@ impl Store {
     }
 
     /// Each follower asks Prophet now and then whether it is still a member. A removed learner, or a replica whose
-    /// peers have all moved, would never hear it otherwise. So does the leader of a frozen shard.
+    /// peers have all moved, would never hear it otherwise. So does the leader of a frozen shard, and a quiet leader:
+    /// it calls no follower, so it would not notice that the others have gone on without it.
     pub(in crate::store) fn ask_membership(&mut self, now: Instant) {
         if now < self.due.membership_ask {
             return;
         }
         self.due.membership_ask = now + self.config.membership_check;
-        let all = self.replicas.groups().filter(|(shard, group)| !group.leads() || self.features.merges.has(*shard));
+        let all = self
+            .replicas
+            .groups()
+            .filter(|(shard, group)| !group.leads() || group.is_quiet() || self.features.merges.has(*shard));
         let asks =
             all.map(|(shard, group)| MembershipAsk { shard, replica: group.replica(), conf_ver: group.conf_ver() });
         let asks: Vec<_> = asks.chain(self.replicas.quarantine_asks()).collect();
