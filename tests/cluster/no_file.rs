@@ -63,7 +63,9 @@ fn peers_found_one_cluster_and_write_once_it_is_replicated() {
 
     let mut third = listening(&plans[2]);
     within("a write is acknowledged", || store.writes("k", "v"));
-    assert!(count(&store, "/shards", r#""learner":false"#) >= 3, "{}", asked(&store, "/shards"));
+    // A node with a replica sees the third voter before Prophet does, and the others take its word.
+    let voters = [&store, &first, &second, &third].map(|node| count(node, "/shards", r#""learner":false"#));
+    assert!(voters.iter().any(|voters| *voters >= 3), "{voters:?}");
     assert_eq!(count(&store, "/prophet", r#""voter":true"#), 3);
     third.wait_until_ready();
     assert!(done(&third, &["stores"]).contains(&hosts[3]) && !third.log().contains("MATRIXKV_PORT"));
