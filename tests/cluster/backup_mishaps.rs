@@ -188,6 +188,7 @@ fn next_second(node: &Node) {
 
 #[test]
 fn a_copy_and_its_original_keep_their_own_backups_until_one_of_them_is_gone() {
+    needs_linux!();
     let folder = Folder::new();
     let s3 = Server::start();
     let original = single(&folder, "");
