@@ -383,9 +383,9 @@ impl Observed {
         let replaced = match self.leader {
             Leader::Waits | Leader::Silent(_) => UNREPAIRED.into(),
             _ if self.shards.unavailable.missing.contains(&store.info.id) => {
-                format!("its replicas are replaced only in shards that have a majority; {replicas} are left")
+                format!("its replicas are replaced only in shards that have a majority, with {replicas} left")
             }
-            _ => format!("its replicas are being replaced; {replicas} are left"),
+            _ => format!("its replicas are being replaced, with {replicas} left"),
         };
         if let Some(new) = self.successor(store.info.id) {
             return (replicas > 0).then(|| Problem {
@@ -487,7 +487,8 @@ impl Observed {
                 since_ms: None,
                 under_way: format!("{leaders}; it serves reads, and deletions until half of that reserve is used"),
                 remedy: format!("give its disk more space, delete keys (long values free it soonest), compact the history of etcd's API \
-                     (`etcdctl compact`), or {drain}. A small disk needs a lower limits.disk-reserve"),
+                     (`etcdctl compact`), or {drain}. A small disk needs a lower limits.disk-reserve; see \"A disk is full\" \
+                     in docs/disasters.md"),
             }
         })
     }
@@ -524,7 +525,7 @@ fn draining(ObservedStore { info, replicas, contact, .. }: &ObservedStore) -> Op
         0 => {
             ("it is empty".into(), format!("`matrixkv ctl remove-store {0}`, or `matrixkv ctl undrain {0}`", info.id.0))
         }
-        left => (format!("{left} replicas are left"), String::new()),
+        left => (format!("replicas left: {left}"), String::new()),
     };
     (info.state == StoreState::Draining).then(|| Problem {
         code: ProblemCode::Draining,
