@@ -105,6 +105,8 @@ impl<C: Breakable> Site<C> {
 pub(crate) fn heal_links(world: &World) {
     world.net().mend_all();
     world.net().set_default_policy(world.knobs().links.policy());
+    // A disaster narrows a link until its recovery is over, which may need more bandwidth than that.
+    (0..world.knobs().nodes).for_each(|node| world.net().set_bandwidth(node, None));
 }
 
 /// For faults between two nodes.
