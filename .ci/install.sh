@@ -2,7 +2,7 @@
 # Installs what the checks need beside Rust, where it is missing; with the argument `soak`, what the long ones need too. No docker:
 # without an engine its story is skipped.
 set -euo pipefail
-command -v cargo >/dev/null || { echo "there is no cargo here: install Rust 1.95 or later"; exit 1; }
+command -v cargo >/dev/null || { echo "there is no cargo here: install Rust 1.100 or later"; exit 1; }
 missing=()
 command -v cc >/dev/null || missing+=(gcc libc6-dev)
 # Connects as a client that others have written.

@@ -1,5 +1,5 @@
 # The image from source. docker/Dockerfile.prebuilt makes it where no registry can be reached.
-ARG BUILD_IMAGE=rust:1.95-bookworm
+ARG BUILD_IMAGE=rust:1.100-bookworm
 ARG RUNTIME_IMAGE=debian:bookworm-slim
 
 FROM ${BUILD_IMAGE} AS build

@@ -14,7 +14,7 @@ case ${1:-} in
     *) echo "usage: $0 [sim]" >&2; exit 2 ;;
 esac
 image=${IMAGE:-$program}
-build_image=${BUILD_IMAGE:-rust:1.95-bookworm}
+build_image=${BUILD_IMAGE:-rust:1.100-bookworm}
 runtime_image=${RUNTIME_IMAGE:-debian:bookworm-slim}
 if [ -n "$binary" ]; then
     [ $program = matrixkv ] || { echo "docker: BINARY is only for the image of the server" >&2; exit 2; }

@@ -8,7 +8,7 @@ permissions:
   contents: write
 
 env:
-  RUSTUP_TOOLCHAIN: "1.95"
+  RUSTUP_TOOLCHAIN: "1.100"
 
 jobs:
   archives:

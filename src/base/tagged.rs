@@ -86,7 +86,7 @@ impl Fields {
     pub fn with<T: PartialEq + Serialize>(mut self, tag: u32, value: &T, missing: &T) -> Fields {
         if value != missing {
             let place = self.0.partition_point(|(other, _)| *other < tag);
-            self.0.insert(place, (tag, postcard::to_stdvec(value).expect("our own types encode")));
+            self.0.insert(place, (tag, postcard::to_vec(value).expect("our own types encode")));
         }
         self
     }
@@ -145,7 +145,7 @@ mod tests {
     fn only_fields_in_use_are_written_and_they_come_back() {
         assert!(Newer::blank().tagged_fields().is_empty());
         let newer = Newer { weight: 0, hint: "a".into(), limit: None };
-        assert_eq!(postcard::to_stdvec(&newer.tagged_fields()).unwrap(), b"\x02\x03\x02\x01a\x04\x01\x00");
+        assert_eq!(postcard::to_vec(&newer.tagged_fields()).unwrap(), b"\x02\x03\x02\x01a\x04\x01\x00");
         assert_eq!(read_as(&newer), Ok(newer));
     }
 

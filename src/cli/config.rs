@@ -28,7 +28,10 @@ pub fn check(file: Option<PathBuf>, flags: &KeyFlags, lists_all: bool) -> ExitCo
         let line = |SourcedValue { key, value, source }: &SourcedValue| {
             format!("{:<71} # {}\n", printable(&format!("{key} = {value}")), source.as_deref().unwrap_or("default"))
         };
-        print(&listed.map(line).collect::<String>());
+        let status = print(&listed.map(line).collect::<String>());
+        if status != ExitCode::SUCCESS {
+            return status;
+        }
     }
     warnings.iter().for_each(|it| eprintln!("{}: {it}", if it.is_mistake() { "error" } else { "warning" }));
     found.warnings.iter().for_each(|warning| eprintln!("warning: {file}: {warning}"));

@@ -13,9 +13,6 @@ const MOST: u64 = 4 << 30;
 /// A node with less than this spares memory, at the price of more page faults.
 const SMALL: u64 = 500_000_000;
 
-/// mimalloc's `mi_option_purge_delay`, in milliseconds. Its crate has no name for it.
-const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
-
 /// Milliseconds for which a larger node keeps free memory. Each flush frees what the next one needs again.
 const KEPT_MILLIS: std::ffi::c_long = 10_000;
 
@@ -24,11 +21,9 @@ const CHECK_EVERY: Duration = Duration::from_millis(100);
 
 /// Has the allocator return free memory to the system: at once if the node is small or near its limit, and otherwise
 /// after a while.
-#[allow(unsafe_code, reason = "no library offers this as a safe call")]
 pub fn spare(memory_max: u64) {
     let delay = if memory_max < SMALL { 0 } else { KEPT_MILLIS };
-    // SAFETY: it takes two numbers and no pointer. Another thread may use the old setting for a moment.
-    unsafe { libmimalloc_sys::mi_option_set(PURGE_DELAY, delay) };
+    mimalloc::option_set(mimalloc::sys::mi_option_purge_delay, delay);
     if delay > 0
         && let Err(error) = thread::Builder::new().name("memory".into()).spawn(move || purge_near(memory_max))
     {
@@ -37,14 +32,12 @@ pub fn spare(memory_max: u64) {
 }
 
 /// Memory that is free but kept counts in the RSS, and under large writes it reaches a third of `memory_max`.
-#[allow(unsafe_code, reason = "no library offers this as a safe call")]
 fn purge_near(memory_max: u64) {
     loop {
         thread::sleep(CHECK_EVERY);
         // The last quarter is for the growth until the next check.
         if resident_bytes() > memory_max / 4 * 3 {
-            // SAFETY: it takes no pointer, and any thread may call it.
-            unsafe { libmimalloc_sys::mi_collect(true) };
+            mimalloc::collect(true);
         }
     }
 }

@@ -153,7 +153,7 @@ fn a_cluster_that_was_killed_under_load_opens_whole() {
 /// The file of format 6 with another number in its row `format`. Before format 5 blocks had no checksums.
 fn with_format(file: &[u8], format: u64) -> Vec<u8> {
     let mut changed = Vec::new();
-    for (number, stored) in file.chunks_exact(STRIDE).enumerate() {
+    for (number, stored) in file.as_chunks::<STRIDE>().0.iter().enumerate() {
         let (mut sum, mut block) = (stored[..8].to_vec(), stored[8..].to_vec());
         let is_meta = block.windows(6).any(|bytes| bytes == b"format");
         if let Some(at) = block.windows(8).position(|bytes| bytes == 6u64.to_be_bytes()).filter(|_| is_meta) {

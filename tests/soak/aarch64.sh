@@ -15,7 +15,7 @@ done
 (
     options=(--locked --bin matrixkv --target "$target" --target-dir "$cross/aarch64" "${unoptimized[@]}")
     if ! has_target $target; then
-        use_conda_rust 1.95 rust-src || skip "this needs \`rustup target add $target\`, or micromamba"
+        use_conda_rust 1.100 rust-src || skip "this needs \`rustup target add $target\`, or micromamba"
         export RUSTC_BOOTSTRAP=1
         options+=(-Zbuild-std)
     fi

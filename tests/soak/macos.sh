@@ -7,7 +7,7 @@ cd "$(dirname "$0")/../.."
 . tests/support/cross.sh
 target=aarch64-apple-darwin
 
-has_target $target || use_conda_rust 1.96 rust-std-$target || skip "this needs \`rustup target add $target\`, or micromamba"
+has_target $target || use_conda_rust 1.100 rust-std-$target || skip "this needs \`rustup target add $target\`, or micromamba"
 [ -x "$cross/zig/bin/pip" ] || python3 -m venv "$cross/zig" || skip "this needs python3-venv"
 "$cross/zig/bin/pip" install --quiet --disable-pip-version-check ziglang==0.17.1 cargo-zigbuild==0.24.1 || skip "pip cannot get Zig"
 

@@ -139,7 +139,7 @@ async fn live(env: SimEnv, node: usize, nodes: usize, incarnation: u64) -> Resul
     let (asker, mut rng) = (network.clone(), env.rng());
     let clock = env.clone();
     env.spawn("asks", async move {
-        for call in 1.. {
+        for call in 1..=u64::MAX {
             clock.sleep(rng.jitter(Duration::from_millis(4))).await;
             let to = rng.below(nodes as u64);
             let request = Body::Request { call: CallId(call), request: Request::Routes };

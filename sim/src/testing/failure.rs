@@ -192,7 +192,9 @@ fn shortened(text: &str, chars_max: usize) -> String {
 /// Writes a file into cargo's target folder, in which the test program lies, or else into the temporary one.
 fn write(name: &str, text: &str) -> Result<PathBuf, String> {
     let program = std::env::current_exe().unwrap_or_default();
-    let target = program.parent().filter(|folder| folder.ends_with("deps")).and_then(|deps| deps.parent()?.parent());
+    // It is `target/PROFILE/build/PACKAGE/HASH/out/PROGRAM`.
+    let build = program.ancestors().nth(4).filter(|folder| folder.ends_with("build"));
+    let target = build.and_then(|build| build.parent()?.parent());
     let folder = target.map_or_else(std::env::temp_dir, Path::to_owned).join("matrixkv-sim");
     let path = folder.join(name);
     let written = std::fs::create_dir_all(&folder).and_then(|()| std::fs::write(&path, text));

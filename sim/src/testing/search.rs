@@ -147,7 +147,7 @@ fn lowest<T: Send>(numbers: Range<u64>, work: impl Fn(u64) -> Option<T> + Sync) 
         for _ in 0..std::thread::available_parallelism().map_or(1, |cores| cores.get()) {
             scope.spawn(|| {
                 let take = |number: u64| (number < end.load(Relaxed)).then(|| number + 1);
-                while let Ok(number) = next.fetch_update(Relaxed, Relaxed, take) {
+                while let Ok(number) = next.try_update(Relaxed, Relaxed, take) {
                     if let Some(result) = work(number) {
                         end.fetch_min(number, Relaxed);
                         found.lock().expect("no holder panics").insert(number, result);

@@ -267,7 +267,7 @@ impl World {
     /// Sleeps for this long, or until the next [`Self::rush`].
     pub async fn think(&self, pause: Duration) {
         let skip = |left: u64| left.checked_sub(1);
-        let is_burst = self.0.burst_left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, skip).is_ok();
+        let is_burst = self.0.burst_left.try_update(Ordering::Relaxed, Ordering::Relaxed, skip).is_ok();
         // A client that finds no node to ask may wait for nothing else, and time would stand still.
         if self.now() >= *self.flooded() && !is_burst || !self.has_node_to_ask() {
             // Whichever comes first; that it was the time is no error here.

@@ -247,3 +247,14 @@ fn under_the_alias_the_server_is_built_as_for_the_demo() {
     assert_eq!(String::from_utf8_lossy(&output.stderr), "demo --help []\nthe server cannot be built: exit status: 9\n");
     assert_eq!((output.status.code(), output.stdout.len()), (Some(2), 0));
 }
+
+/// `sh` stands in for cargo, so `build` is a script.
+#[test]
+fn in_a_target_folder_the_server_is_built_first() {
+    let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join("cargo-run");
+    std::fs::create_dir_all(&folder).unwrap();
+    std::fs::write(folder.join("build"), "exit 9").unwrap();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_matrixkv-sim"));
+    let output = command.env("CARGO", "sh").current_dir(folder).args(["chaos", "--seconds", "0"]).output().unwrap();
+    assert_eq!(String::from_utf8_lossy(&output.stderr), "the server cannot be built: exit status: 9\n");
+}

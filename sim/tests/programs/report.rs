@@ -120,7 +120,12 @@ fn a_job_is_lost_with_an_answer() {
     assert!(marked.contains("-> 200, which is lost on its way"));
     assert!(report.contains(r"worker notes: gave up on <b>job</b> 7\u{1b}[2J"));
     assert!(report.contains("worker notes: INFO done job=29"));
-    let log = std::fs::read_to_string(entry(&report, "log:").unwrap()).unwrap();
+    let log = std::path::Path::new(entry(&report, "log:").unwrap());
+    assert!(
+        log.starts_with(std::path::Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("matrixkv-sim")),
+        "{log:?}"
+    );
+    let log = std::fs::read_to_string(log).unwrap();
     assert_eq!(log.matches("POST /txn").count() as u64, JOBS);
 
     let run = run_in_page(failure.page().unwrap());

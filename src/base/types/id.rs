@@ -37,25 +37,30 @@ macro_rules! id {
 
 id!(
     /// A shard, and the raft group that replicates it. Prophet gives each id once.
-    ShardId, "shard-"
+    ShardId,
+    "shard-"
 );
 id!(
     /// A store: the data of a node. Prophet gives the id at the first registration, once.
-    StoreId, "store-"
+    StoreId,
+    "store-"
 );
 id!(
     /// A replica of a shard, or a member of Prophet's group. An id is never reused: a replica that returns to the same
     /// store has another one, so that late messages are told apart.
-    ReplicaId, "replica-"
+    ReplicaId,
+    "replica-"
 );
 id!(
     /// A cluster. The Prophet node that founds it draws the id.
-    ClusterId, "cluster-"
+    ClusterId,
+    "cluster-"
 );
 id!(
     /// A data folder. The id is drawn when the folder is created, and stays over restarts. A new folder has another
     /// one; a copy has the same one and a lower [`Incarnation`].
-    NodeToken, "node-"
+    NodeToken,
+    "node-"
 );
 /// One run of a node, from its start to its end. Each start raises the durable number in the low 32 bits, so that a
 /// message to an earlier incarnation is told apart. It also draws a random part, [`Incarnation::RANDOM_BITS`] above:
@@ -79,7 +84,8 @@ pub struct FolderVersion {
 
 id!(
     /// A request between nodes, unique within one incarnation of the asking node.
-    CallId, "call-"
+    CallId,
+    "call-"
 );
 
 impl Incarnation {

@@ -105,7 +105,7 @@ impl User {
 
     /// Tells two lists of users apart.
     pub fn hash_all(users: &[User]) -> u64 {
-        xxh3_64(&postcard::to_stdvec(users).expect("users are plain values"))
+        xxh3_64(&postcard::to_vec(users).expect("users are plain values"))
     }
 
     /// Whether the user may read `key`.

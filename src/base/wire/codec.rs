@@ -1,5 +1,8 @@
 //! One version byte, then postcard. Used for envelopes on the wire, for commands in the log and for rows on disk.
 
+use std::convert::Infallible;
+
+use postcard::{DecodeError, DeserializerError, UnexpectedEnd};
 use serde::{Deserialize, Serialize};
 
 /// The version of everything that is encoded here. Raised by every change of a wire or disk type.
@@ -23,10 +26,15 @@ impl CodecError {
     }
 }
 
-impl From<postcard::Error> for CodecError {
+impl From<DeserializerError<UnexpectedEnd, Infallible>> for CodecError {
     #[cold]
-    fn from(error: postcard::Error) -> CodecError {
-        CodecError::Malformed(error.to_string())
+    fn from(error: DeserializerError<UnexpectedEnd, Infallible>) -> CodecError {
+        // postcard prints only the name of a variant, such as "Pop".
+        CodecError::Malformed(match error {
+            DeserializerError::Decode(DecodeError::Pop(_)) => "it ends inside a field".into(),
+            DeserializerError::Custom(_) => "a field has a value that this build does not know".into(),
+            other => format!("a field is malformed ({other})"),
+        })
     }
 }
 
@@ -41,12 +49,12 @@ pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
 /// As [`encode`], at the end of `out`.
 pub fn encode_into<T: Serialize>(value: &T, out: &mut Vec<u8>) {
     out.push(VERSION);
-    postcard::to_io(value, out).expect("our own types encode");
+    postcard::serialize_with_flavor(value, out).expect("our own types encode");
 }
 
 /// Bytes of the encoding of `value`, without the version.
 pub fn encoded_bytes<T: Serialize>(value: &T) -> usize {
-    postcard::serialize_with_flavor(value, postcard::ser_flavors::Size::default()).expect("our own types encode")
+    postcard::serialized_size(value).expect("our own types encode")
 }
 
 /// Decodes what [`encode`] wrote; trailing bytes are refused.

@@ -187,8 +187,8 @@ impl Program {
     }
 
     /// As [`Self::keys`]. It allocates nothing for a short program, which each replica evaluates.
-    pub fn sorted_uses(&self) -> SmallVec<[(&Bytes, KeyUse); 8]> {
-        let mut keys = SmallVec::<[(&Bytes, KeyUse); 8]>::new();
+    pub fn sorted_uses(&self) -> SmallVec<(&Bytes, KeyUse), 8> {
+        let mut keys = SmallVec::<(&Bytes, KeyUse), 8>::new();
         self.uses().for_each(|used| keys.push(used));
         keys.sort_unstable_by_key(|(key, _)| *key);
         keys.dedup_by(|(key, key_use), (kept, uses)| {
@@ -221,10 +221,10 @@ impl Program {
     }
 
     /// For each of its ascending `keys`, the bytes of its encoding after the last write of that key in one branch.
-    pub fn bytes_after(&self, is_then: bool, keys: &[(&Bytes, KeyUse)]) -> SmallVec<[usize; 8]> {
+    pub fn bytes_after(&self, is_then: bool, keys: &[(&Bytes, KeyUse)]) -> SmallVec<usize, 8> {
         let (steps, mut later) =
             if is_then { (&self.then, encoded_bytes(&self.otherwise)) } else { (&self.otherwise, 0) };
-        let mut after = SmallVec::<[Option<usize>; 8]>::from_elem(None, keys.len());
+        let mut after = SmallVec::<Option<usize>, 8>::from_iter(std::iter::repeat_n(None, keys.len()));
         for step in steps.iter().rev() {
             if let Step::Write(key, ..) = step
                 && let Ok(place) = keys.binary_search_by_key(&key, |(key, _)| key)

@@ -110,7 +110,7 @@ async fn write_and_read(env: &RealEnv, tally: &Mutex<Tally>) {
     let run = rng.below(1 << 20);
     let name = |key: usize| format!("chaos-{run}-{key}");
     let mut connections: Vec<Option<Connection>> = (0..NODES).map(|_| None).collect();
-    for value in 1.. {
+    for value in 1..=u64::MAX {
         let (key, node) = (rng.below(KEYS as u64) as usize, rng.below(u64::from(NODES)) as usize);
         let body = json!(Pair { key: &name(key), value: &value.to_string() }).to_string();
         let began = Instant::now();

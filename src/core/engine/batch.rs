@@ -164,7 +164,7 @@ impl Batch {
     /// The next rows come from a command in the entry with this [`log_key`](super::log_key), which has `behind` bytes
     /// after the command. The journal does not repeat a value that it finds there.
     pub fn applies(&mut self, entry: [u8; 16], behind: usize) {
-        self.command = Some(Source { entry, behind: behind as u32 }).filter(|_| self.view.is_format_raised());
+        self.command = self.view.is_format_raised().then_some(Source { entry, behind: behind as u32 });
         self.later_bytes = 0;
     }
 

@@ -41,7 +41,7 @@ impl Health {
 
     /// Whether a page was missed lately: since one of the last few calls.
     pub fn take_has_missed(&self) -> bool {
-        self.missed.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok()
+        self.missed.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok()
     }
 
     /// Fails with the first error, if there was one.

@@ -74,7 +74,7 @@ pub(super) struct Direct {
     pub tick: u64,
     pub tokens: Vec<Token>,
     /// On a leader: the replicas that have its term.
-    pub agreed: SmallVec<[ReplicaId; 4]>,
+    pub agreed: SmallVec<ReplicaId, 4>,
 }
 
 /// Reads that may not be answered yet.

@@ -8,7 +8,7 @@ use super::writes::RecentWrites;
 use crate::{
     engine::EngineError,
     planted,
-    wire::{Found, LockOwner, Settlements, Value, encoded_bytes},
+    wire::{CodecError, Found, LockOwner, Settlements, Value, encoded_bytes},
 };
 
 /// The version follows.
@@ -123,7 +123,7 @@ impl Row {
         let value = self.content.as_ref().map_or(&[][..], |content| &content.value);
         let head = (kind, known, &self.writes, more);
         let mut bytes = Vec::with_capacity(encoded_bytes(&head) + value.len());
-        bytes = postcard::to_io(&head, bytes).expect("a vector grows");
+        postcard::serialize_with_flavor(&head, &mut bytes).expect("a vector grows");
         bytes.extend_from_slice(value);
         bytes.into()
     }
@@ -182,7 +182,7 @@ fn parts(row: &[u8]) -> Result<(Head, &[u8]), EngineError> {
             return Err(EngineError::Damaged(why));
         }
     };
-    parts.map_err(|error| EngineError::Damaged(format!("the head of a row of data: {error}")))
+    parts.map_err(|error| EngineError::Damaged(format!("the head of a row of data: {}", CodecError::from(error))))
 }
 
 #[cfg(test)]

@@ -33,7 +33,7 @@ use crate::{
 pub(super) const ROW_BYTES_MAX: Threshold<u64> = threshold!("command-row-bytes", 1 << 20);
 
 /// One for each key of a command. Most commands have few.
-type Few<T> = SmallVec<[T; 2]>;
+type Few<T> = SmallVec<T, 2>;
 
 /// A row that a command has read.
 struct Open<'k> {

@@ -304,7 +304,7 @@ impl Rows {
 
     /// The rows of the log, and its parts.
     pub(crate) fn history(&self) -> [KeyRange; 2] {
-        [b'l', b'p'].map(|kind| KeyRange::of_prefix(&self.key(kind, &[], &[])))
+        b"lp".map(|kind| KeyRange::of_prefix(&self.key(kind, &[], &[])))
     }
 
     /// The rows of all leases.

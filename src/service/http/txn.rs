@@ -55,7 +55,7 @@ pub(super) async fn txn<E: Env>(front: &Front<E>, head: &Parts, body: Body) -> R
 struct Kinds {
     has_write: bool,
     /// For each step, whether its result has a number.
-    numbered: SmallVec<[bool; 16]>,
+    numbered: SmallVec<bool, 16>,
 }
 
 impl Kinds {

@@ -79,7 +79,7 @@ pub(super) async fn census<E: Env>(front: &Front<E>) -> Result<Option<Census>, E
         let keys;
         (keys, next) = page(front, None, start, ROWS.get()).await?;
         for key in keys {
-            sample.extend(Some(key).filter(|_| count % stride == 0));
+            sample.extend((count % stride == 0).then_some(key));
             count += 1;
             if sample.len() > SAMPLE_MAX {
                 sample = sample.into_iter().step_by(2).collect();

@@ -188,7 +188,7 @@ impl<E: Env> Detours<E> {
             let end = self.0.env.sleep(patience);
             Box::pin(async move { self.call_via(via, address, Forwarded::Ping, patience, end).await.map(|_| via) })
         });
-        let pings = Some(pings).filter(|_| !stores.is_empty())?;
+        let pings = (!stores.is_empty()).then_some(pings)?;
         select_ok(pings).await.ok().map(|(via, _)| via.clone())
     }
 

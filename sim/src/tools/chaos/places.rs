@@ -99,7 +99,7 @@ pub fn server() -> Result<PathBuf, String> {
         build_as_demo()?;
     }
     // An installed simulator sees `CARGO` too when the tests of another project run it.
-    if let Some(cargo) = std::env::var_os("CARGO").filter(|_| !is_quick_build() && folder.join("deps").is_dir()) {
+    if let Some(cargo) = std::env::var_os("CARGO").filter(|_| !is_quick_build() && folder.join("build").is_dir()) {
         build(Path::new(&cargo), folder)?;
     }
     let path = std::env::var_os("PATH").unwrap_or_default();

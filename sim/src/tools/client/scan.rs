@@ -149,7 +149,7 @@ async fn scan(client: &mut Client<impl Cluster>, prefix: &str, node: usize) -> R
     let mut end = end_of(prefix);
     let order = order_by_turns(client, node);
     // Earlier releases take no prefix.
-    let prefix = Some(prefix).filter(|_| !client.cluster.knobs().old_builds);
+    let prefix = (!client.cluster.knobs().old_builds).then_some(prefix);
     loop {
         let (more, next) = page(client, node, &start, &end, prefix, order).await?;
         rows.extend(more);

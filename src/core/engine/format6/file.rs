@@ -13,7 +13,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use redb::{Database, ReadableDatabase as _, StorageBackend, TableDefinition};
+use redb::{BackendError, Database, ReadableDatabase as _, StorageBackend, TableDefinition};
 
 use super::FORMAT;
 use crate::{
@@ -191,11 +191,11 @@ impl<F: File> Blocks<F> {
 }
 
 impl<F: File> StorageBackend for Blocks<F> {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok((self.changes().count * BLOCK_BYTES) as u64)
     }
 
-    fn read(&self, offset: u64, mut out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, mut out: &mut [u8]) -> Result<(), BackendError> {
         let mut at = offset as usize;
         while !out.is_empty() {
             at += io::Write::write(&mut out, &self.block(at / BLOCK_BYTES, Unwritten::AreDamage)?[at % BLOCK_BYTES..])?;
@@ -203,7 +203,7 @@ impl<F: File> StorageBackend for Blocks<F> {
         Ok(())
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         let (mut changes, count) = (self.changes(), len as usize / BLOCK_BYTES);
         changes.count = count;
         changes.in_file = changes.in_file.min(count);
@@ -211,11 +211,11 @@ impl<F: File> StorageBackend for Blocks<F> {
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         Ok(())
     }
 
-    fn write(&self, offset: u64, mut data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, mut data: &[u8]) -> Result<(), BackendError> {
         let mut at = offset as usize;
         while !data.is_empty() {
             let (number, within) = (at / BLOCK_BYTES, at % BLOCK_BYTES);

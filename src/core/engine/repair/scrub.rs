@@ -36,7 +36,7 @@ impl Blocks {
         let file = Backend::new(disk.open(path)?, Arc::default());
         let left = file.len()?.saturating_sub(offset);
         let mut blocks = vec![0; left.min(bytes.next_multiple_of(BLOCK_BYTES as u64)) as usize];
-        let next = Some(offset + blocks.len() as u64).filter(|_| left > blocks.len() as u64);
+        let next = (left > blocks.len() as u64).then_some(offset + blocks.len() as u64);
         let read = file.read_blocks(offset as usize / BLOCK_BYTES, &mut blocks, Unwritten::AreSound);
         let fault = read.and_then(|()| if next.is_none() { file.check_length() } else { Ok(()) }).err();
         Ok(Blocks { next, fault })

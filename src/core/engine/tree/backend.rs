@@ -29,7 +29,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use redb::StorageBackend;
+use redb::{BackendError, StorageBackend};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::{
@@ -133,7 +133,7 @@ fn sum(block: usize, bytes: &[u8]) -> u64 {
 
 /// The checksums of the blocks from `first` on.
 fn sums(first: usize, blocks: &[u8]) -> Vec<u8> {
-    let blocks = blocks.chunks_exact(BLOCK_BYTES).enumerate();
+    let blocks = blocks.as_chunks::<BLOCK_BYTES>().0.iter().enumerate();
     blocks.flat_map(|(nth, bytes)| sum(first + nth, bytes).to_le_bytes()).collect()
 }
 
@@ -146,7 +146,7 @@ pub enum Unwritten {
 
 pub fn check(first: usize, blocks: &[u8], sums: &[u8], unwritten: Unwritten) -> io::Result<()> {
     let (sums, _) = sums.as_chunks::<SUM_BYTES>();
-    for (nth, (bytes, found)) in blocks.chunks_exact(BLOCK_BYTES).zip(sums).enumerate() {
+    for (nth, (bytes, found)) in blocks.as_chunks::<BLOCK_BYTES>().0.iter().zip(sums).enumerate() {
         let (block, found) = (first + nth, u64::from_le_bytes(*found));
         let is_fresh = found == 0 && bytes.iter().all(|byte| *byte == 0);
         if is_fresh && unwritten == Unwritten::AreDamage {
@@ -179,8 +179,8 @@ impl<F: File> Backend<F> {
         Ok(())
     }
 
-    fn kept<T>(&self, result: io::Result<T>) -> io::Result<T> {
-        result.inspect_err(|error| self.health.keep(EngineError::io(error)))
+    fn kept<T>(&self, result: io::Result<T>) -> Result<T, BackendError> {
+        result.inspect_err(|error| self.health.keep(EngineError::io(error))).map_err(BackendError::Io)
     }
 
     fn blocks(&self) -> io::Result<usize> {
@@ -303,11 +303,11 @@ fn is_aligned(offset: u64, length: usize) -> bool {
 }
 
 impl<F: File> StorageBackend for Backend<F> {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok((self.kept(self.blocks())? * BLOCK_BYTES) as u64)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         if is_aligned(offset, out.len()) {
             let read = self.read_blocks(offset as usize / BLOCK_BYTES, out, Unwritten::AreDamage);
             // redb reads nothing more after an error, and perhaps nobody needs the page that was read ahead.
@@ -322,16 +322,16 @@ impl<F: File> StorageBackend for Backend<F> {
         }))
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         assert!(len.is_multiple_of(BLOCK_BYTES as u64), "redb's files are made of pages");
         self.kept(self.resize(len as usize / BLOCK_BYTES))
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         self.kept(self.write_sums().and_then(|()| self.file.sync()))
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         if is_aligned(offset, data.len()) {
             return self.kept(self.write_blocks(offset as usize / BLOCK_BYTES, data));
         }
@@ -442,7 +442,7 @@ mod tests {
         for is_synced in [false, true] {
             let backend = backend(6);
             [4, 1, 2].into_iter().for_each(|block| backend.write_blocks(block, &[7; BLOCK_BYTES]).unwrap());
-            if is_synced { backend.sync_data() } else { backend.write_blocks(0, &[1; BLOCK_BYTES]) }.unwrap();
+            if is_synced { backend.sync_data() } else { backend.write(0, &[1; BLOCK_BYTES]) }.unwrap();
             let mut read = vec![0; 5 * BLOCK_BYTES];
             Backend::new(backend.file, Arc::default()).read_blocks(1, &mut read, Unwritten::AreSound).unwrap();
             assert_eq!(Vec::from_iter(read.into_iter().step_by(BLOCK_BYTES)), [7, 7, 0, 7, 0]);

@@ -17,7 +17,7 @@ use std::{
     panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
 };
 
-use redb::{ReadOnlyTable, ReadTransaction, TableDefinition, TableHandle as _, TypeName};
+use redb::{ReadOnlyTable, ReadTransaction, ReadableTable as _, TableDefinition, TableHandle as _, TypeName};
 
 use crate::{
     engine::EngineError,

@@ -1,6 +1,6 @@
 //! The row in which redb's file names its format.
 
-use redb::{ReadTransaction, WriteTransaction};
+use redb::{ReadTransaction, ReadableTable as _, WriteTransaction};
 
 use crate::engine::{EngineError, Table};
 

@@ -48,7 +48,8 @@ impl Index {
     /// `None` before format 14.
     pub fn open(transaction: &Arc<ReadTransaction>) -> Result<Option<Index>, EngineError> {
         let Some(keys) = TreeTable::open(transaction, INDEX, Table::Data)? else { return Ok(None) };
-        let next = transaction.open_table(UNINDEXED).map_err(EngineError::disk)?.get(()).map_err(EngineError::disk)?;
+        let next =
+            transaction.open_table(UNINDEXED).map_err(EngineError::disk)?.get_owned(()).map_err(EngineError::disk)?;
         Ok(Some(Index { keys, unindexed: next.map(|key| key.value().to_vec()) }))
     }
 

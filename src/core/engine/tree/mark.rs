@@ -28,7 +28,7 @@ pub fn put_mark(transaction: &WriteTransaction, mark: Mark) -> Result<(), Engine
 
 /// The mark in the file.
 pub fn mark(transaction: &ReadTransaction) -> Result<Mark, EngineError> {
-    let row = transaction.open_table(MARK).map_err(EngineError::disk)?.get(()).map_err(EngineError::disk)?;
+    let row = transaction.open_table(MARK).map_err(EngineError::disk)?.get_owned(()).map_err(EngineError::disk)?;
     let (number, sum) =
         row.ok_or_else(|| EngineError::Damaged("the file lacks the number of its last batch".into()))?.value();
     Ok(Mark { number: BatchNumber(number), sum })

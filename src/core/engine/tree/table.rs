@@ -6,8 +6,8 @@ use std::{
 };
 
 use redb::{
-    AccessGuard, ReadOnlyTable, ReadTransaction, ReadableTable as _, ReadableTableMetadata as _, StorageError,
-    TableDefinition, TableError,
+    OwnedAccessGuard, OwnedRange, ReadOnlyTable, ReadTransaction, ReadableTable as _, ReadableTableMetadata as _,
+    StorageError, TableDefinition, TableError,
 };
 
 use crate::{
@@ -26,7 +26,7 @@ use crate::{
 const LEAVES_AHEAD: (usize, usize) = (4, 64);
 
 pub type Definition = TableDefinition<'static, &'static [u8], &'static [u8]>;
-type Guard = AccessGuard<'static, &'static [u8]>;
+type Guard = OwnedAccessGuard<&'static [u8]>;
 type Rows = ReadOnlyTable<&'static [u8], &'static [u8]>;
 
 pub struct TreeTable {
@@ -78,13 +78,13 @@ impl TreeTable {
     #[inline]
     pub fn get(&self, key: &[u8]) -> Result<Option<Guard>, EngineError> {
         let on_miss = if Patience::of(self.counts_as) == Patience::Waits { OnMiss::Wait } else { OnMiss::Leave };
-        on_miss.run(|| self.with_rows(|rows| rows.get(key))).unwrap_or_else(|| self.get_cold(key))
+        on_miss.run(|| self.with_rows(|rows| rows.get_owned(key))).unwrap_or_else(|| self.get_cold(key))
     }
 
     #[cold]
     fn get_cold(&self, key: &[u8]) -> Result<Option<Guard>, EngineError> {
         Patience::admit_wait(Miss { table: self.counts_as, key: key.to_vec(), is_value: false, scan_end: None })?;
-        self.with_rows(|rows| rows.get(key))
+        self.with_rows(|rows| rows.get_owned(key))
     }
 
     /// The rows with `start <= key < end`, ascending. An empty `end` is no end.
@@ -128,7 +128,7 @@ pub struct Cursor {
     end: Vec<u8>,
     order: Order,
     /// It is opened again after a cold page.
-    range: Option<redb::Range<'static, &'static [u8], &'static [u8]>>,
+    range: Option<OwnedRange<&'static [u8], &'static [u8]>>,
     /// The last row that was read; `None` before the first one and at the end.
     row: Option<(Guard, Guard)>,
     is_taken: bool,
@@ -167,7 +167,7 @@ impl Cursor {
                     (Some((last, _)), Order::Ascending) => bounds.0 = Bound::Excluded(last.value()),
                     (Some((last, _)), Order::Descending) => bounds.1 = Bound::Excluded(last.value()),
                 }
-                let range = self.table.with_rows(|rows| rows.range::<&[u8]>(bounds))?;
+                let range = self.table.with_rows(|rows| rows.range_owned(bounds))?;
                 self.range.insert(range)
             }
         };

@@ -71,7 +71,8 @@ impl Prophet {
         let (may_merge, mut left) = (meta.version() >= ClusterVersion::RANGES, Left::Led);
         for shard in &shards {
             let own = if shard.epoch.losses() > 0 { Left::Lost } else { Left::Led };
-            let before = Some(std::mem::replace(&mut left, own)).filter(|_| may_merge);
+            let before = may_merge.then_some(left);
+            left = own;
             if self.had_leader(shard.id, search.since) {
                 continue;
             }

@@ -422,7 +422,7 @@ impl<M: Machine> Group<M> {
         if status.leads {
             let last = raft.raft_log.last_index();
             let kept_from = self.kept_behind(last, 1).max(self.raft.store().truncated());
-            let mut ids: smallvec::SmallVec<[u64; 8]> = raft.prs().iter().map(|(id, _)| *id).collect();
+            let mut ids: smallvec::SmallVec<u64, 8> = raft.prs().iter().map(|(id, _)| *id).collect();
             ids.sort_unstable();
             for id in ids {
                 let progress = raft.prs().get(id).expect("listed just now");

@@ -75,7 +75,7 @@ impl Token {
         let bytes = unseal(FORMAT, text)?;
         let Encoded { cluster, lists, is_listing, start, spans: parts } = match postcard::take_from_bytes(&bytes) {
             Ok((encoded, [])) => encoded,
-            Err(postcard::Error::SerdeDeCustom) => return Err(BadToken::TooLong),
+            Err(postcard::DeserializerError::Custom(_)) => return Err(BadToken::TooLong),
             _ => return Err(BadToken::Damaged),
         };
         let mut spans = RangeMap::default();
@@ -163,7 +163,7 @@ impl Position {
 pub(crate) fn seal(format: u8, content: &impl Serialize) -> String {
     let mut bytes = Vec::with_capacity(96);
     bytes.push(format);
-    let mut bytes = postcard::to_extend(content, bytes).expect("a vector takes all bytes");
+    postcard::to_extend(content, &mut bytes).expect("a vector takes all bytes");
     bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
     BASE64_URL_SAFE_NO_PAD.encode(bytes)
 }

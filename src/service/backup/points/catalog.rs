@@ -211,7 +211,7 @@ mod tests {
             number,
             time: Duration::from_secs(time),
             cut: CutId(cut),
-            since: Some(CutId(since)).filter(|_| since > 0),
+            since: (since > 0).then_some(CutId(since)),
         });
         let roots = roots.iter().map(|&(folder, cut)| (folder.into(), Root { cut: CutId(cut), cluster: 7 }));
         Catalog::new(points.collect(), &roots.collect())

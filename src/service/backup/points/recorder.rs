@@ -190,7 +190,7 @@ impl<E: Env> Recorder<E> {
             since: None,
         };
         // A full backup reads its users and settings at its end, which may be hours after this cut.
-        let changed_metadata = Some(metadata.as_str()).filter(|_| is_root || self.metadata.as_ref() != Some(&metadata));
+        let changed_metadata = (is_root || self.metadata.as_ref() != Some(&metadata)).then_some(metadata.as_str());
         let begin_file = |point: &Point| PointWriter::new(&*self.storage, point, &position.revisions, changed_metadata);
         let mut linked = None;
         if let Some(last) = self.last.as_ref().filter(|last| last.cluster == position.cluster()) {

@@ -49,7 +49,7 @@ impl CacheGuess {
         if took > CACHED_MAX + Duration::from_nanos(bytes as u64) {
             self.cold_for.store(QUICK_READS, Relaxed);
         } else {
-            let _ = self.cold_for.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1));
+            let _ = self.cold_for.try_update(Relaxed, Relaxed, |left| left.checked_sub(1));
         }
     }
 }

@@ -26,7 +26,8 @@ use crate::{
 };
 
 use mlua::{
-    ChunkMode, Function, HookTriggers, IntoLuaMulti, Lua, LuaOptions, MultiValue, StdLib, Table, Value, VmState,
+    Function, HookTriggers, IntoLuaMulti, Lua, LuaOptions, LuaString, MultiValue, StdLib, Table, Value, VmState,
+    chunk::ChunkMode,
 };
 
 /// Instructions between two looks at the budget. A comparison of two long strings may take a tenth of a second.
@@ -88,7 +89,7 @@ fn evaluate(script: &Script, draft: &mut Draft, budget: &Rc<Budget>) -> mlua::Re
         host.raw_set("command", scope.create_function(command)?)?;
         let runner: Function = lua.load(include_str!("prelude.lua")).set_name("=library").call(&host)?;
         let counted = budget.clone();
-        let count = move |_: &Lua, _: &mlua::Debug| counted.spend(HOOK_STEPS.into()).map(|()| VmState::Continue);
+        let count = move |_: &Lua, _: &mlua::debug::Debug| counted.spend(HOOK_STEPS.into()).map(|()| VmState::Continue);
         lua.set_hook(HookTriggers::new().every_nth_instruction(HOOK_STEPS), count)?;
         runner.call(function_of(&lua, &script.source)?)
     })?;
@@ -125,15 +126,15 @@ fn host(lua: &Lua, script: &Script, budget: &Rc<Budget>) -> mlua::Result<Table> 
         *budget.rng.borrow_mut() = Rng::new(seed);
         Ok(())
     })?;
-    functions.add("sha1", |_, _, text: mlua::String| Ok(sha1_hex(&text.as_bytes())))?;
+    functions.add("sha1", |_, _, text: LuaString| Ok(sha1_hex(&text.as_bytes())))?;
     functions.add("line", |lua, _, ()| Ok(script_line(lua)))?;
     functions.add("quote", quote)?;
-    functions.add("decode", |lua, budget, text: mlua::String| match json::decode(lua, budget, &text.as_bytes()) {
+    functions.add("decode", |lua, budget, text: LuaString| match json::decode(lua, budget, &text.as_bytes()) {
         Ok(value) => (true, value).into_lua_multi(lua),
         Err(DecodeError::Limit(_)) => Err(budget.lacks_memory()),
         Err(error) => (false, error.to_string()).into_lua_multi(lua),
     })?;
-    functions.add("log", |_, _, text: mlua::String| {
+    functions.add("log", |_, _, text: LuaString| {
         // At a higher level any client could fill the log.
         log::debug!(text = shown(&text.as_bytes(), SHOWN_BYTES_MAX), "a script logs");
         Ok(())
@@ -160,7 +161,8 @@ impl Functions<'_> {
 
 /// The line of the script that has called the library.
 fn script_line(lua: &Lua) -> Option<usize> {
-    let line = |frame: &mlua::Debug| frame.current_line().filter(|_| frame.source().source.as_deref() == Some(CHUNK));
+    let line =
+        |frame: &mlua::debug::Debug| frame.current_line().filter(|_| frame.source().source.as_deref() == Some(CHUNK));
     (1..5).find_map(|level| lua.inspect_stack(level, line).flatten())
 }
 
@@ -170,7 +172,7 @@ fn script_line(lua: &Lua) -> Option<usize> {
 fn search(
     lua: &Lua,
     budget: &Budget,
-    (text, pattern, from, mode): (mlua::String, mlua::String, usize, mlua::String),
+    (text, pattern, from, mode): (LuaString, LuaString, usize, LuaString),
 ) -> mlua::Result<MultiValue> {
     let (text, pattern) = (text.as_bytes(), pattern.as_bytes());
     let pay = |steps| budget.spend(steps).is_ok();
@@ -202,7 +204,7 @@ fn search(
 }
 
 /// A string as `cjson.encode` writes it, which leaves bytes beyond ASCII as they are.
-fn quote(lua: &Lua, budget: &Budget, text: mlua::String) -> mlua::Result<(bool, mlua::String)> {
+fn quote(lua: &Lua, budget: &Budget, text: LuaString) -> mlua::Result<(bool, LuaString)> {
     budget.spend(text.as_bytes().len() as u64)?;
     let mut quoted = vec![b'"'];
     for letter in text.as_bytes().iter().copied() {
@@ -259,7 +261,7 @@ impl Commands<'_> {
 
     fn request(&self, words: &Table) -> mlua::Result<Vec<Bytes>> {
         let (mut request, mut bytes) = (Vec::new(), 0);
-        for word in words.sequence_values::<mlua::String>() {
+        for word in words.sequence_values::<LuaString>() {
             let word = word?;
             bytes += word.as_bytes().len();
             if bytes > self.draft.limits.body_bytes_max {

@@ -35,7 +35,8 @@ impl Player {
     /// Holds back all messages of one kind or one link, to or from `store`.
     pub(super) fn hold(&mut self, store: u64) {
         let other = Some(self.any_store()).filter(|other| *other != store && self.rng.chance(0.4));
-        let kind = Some(pick(&mut self.rng, Kind::VARIANTS)).filter(|_| self.rng.chance(0.7));
+        let kind = pick(&mut self.rng, Kind::VARIANTS);
+        let kind = self.rng.chance(0.7).then_some(kind);
         let (from, to) = if self.rng.chance(0.6) { (other, Some(store)) } else { (Some(store), other) };
         command!(self, "hold {}", Filter { from, to, kind });
     }

@@ -70,7 +70,7 @@ impl Events {
         }
         for fault in &self.faults {
             let Some(far) = scene.before(fault.at) else { continue };
-            let far = Some(far).filter(|_| !self.may_have_begun_it(&scene, fault));
+            let far = (!self.may_have_begun_it(&scene, fault)).then_some(far);
             candidates.push(Candidate { at: fault.at, far, text: format!("fault {}", named(&fault.text)) });
         }
         let votes = violation.invariant == Invariant::Election;
