@@ -1,5 +1,7 @@
 //! `/kv/KEY`: raw bytes, versions and conditions.
 
+use std::assert_matches;
+
 use crate::support::{Answer, Folder, Line, Node, PATIENCE, lives, single, within};
 
 /// Asks for `/kv/KEY` with the header lines `headers`.
@@ -147,7 +149,7 @@ fn counters_lose_nothing() {
             let read = kv(&node, "GET", "n", "", "");
             let next = (read.body.parse::<usize>().unwrap() + 1).to_string();
             let written = kv(&node, "PUT", "n", &format!("if-match: {}\r\n", tag(&read)), &next);
-            assert!(matches!(written.status, 200 | 412), "{written:?}");
+            assert_matches!(written.status, 200 | 412, "{written:?}");
             left -= usize::from(written.status == 200);
         }
     };

@@ -1,7 +1,7 @@
 //! The lock and the election of the Rust client, and `ctl lock`.
 
 use std::{
-    fs,
+    assert_matches, fs,
     io::{self, Read, Write},
     net::{TcpListener, TcpStream},
     path::Path,
@@ -47,7 +47,7 @@ async fn waiters_take_turns_with_rising_tokens() {
     join_all(vec![client.clone(); 4].into_iter().map(task)).await;
     let tokens = client.get("tokens").await.unwrap().unwrap().value;
     assert!(tokens.len() == 40 * 8 && tokens.chunks(8).is_sorted_by(|a, b| a < b), "{tokens:?}");
-    assert!(matches!(client.lock("tokens", LONG).await, Err(Failure::Invalid(why)) if why.contains("no lock")));
+    assert_matches!(client.lock("tokens", LONG).await, Err(Failure::Invalid(why)) if why.contains("no lock"));
 }
 
 #[tokio::test]

@@ -1,6 +1,7 @@
 //! Shards that merge, by `ctl merge` and by Prophet, and shards that split under load.
 
 use std::{
+    assert_matches,
     collections::BTreeSet,
     fs,
     sync::atomic::{AtomicBool, Ordering},
@@ -77,7 +78,7 @@ fn a_merge_right_after_a_split_or_a_deletion_is_not_refused_for_good() {
     let post = |path: &str, body: &str| {
         within(path, || {
             let answer = node.request("POST", path, body.as_bytes());
-            assert!(matches!(answer.status, 200 | 503), "{path}: {answer:?}");
+            assert_matches!(answer.status, 200 | 503, "{path}: {answer:?}");
             answer.status == 200
         });
     };

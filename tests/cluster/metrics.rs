@@ -1,6 +1,6 @@
 //! `/metrics`, as Prometheus reads it.
 
-use std::collections::BTreeSet;
+use std::{assert_matches, collections::BTreeSet};
 
 use crate::support::{Folder, Node, single, within};
 
@@ -23,7 +23,7 @@ fn each_metric_has_a_type_of_the_older_text_format() {
     let folder = Folder::new();
     let text = metrics(&single(&folder, ""));
     for line in text.lines().filter(|line| line.starts_with("# TYPE ")) {
-        assert!(matches!(line.rsplit(' ').next(), Some("counter" | "gauge" | "histogram" | "summary")), "{line}");
+        assert_matches!(line.rsplit(' ').next(), Some("counter" | "gauge" | "histogram" | "summary"), "{line}");
     }
     assert!(text.lines().any(|line| line.starts_with("matrixkv_build_info{version=") && line.ends_with("} 1")));
 }

@@ -1,6 +1,7 @@
 //! The client for programs in Rust, when nodes are paused, refuse, or lose answers.
 
 use std::{
+    assert_matches,
     io::{BufRead, BufReader, Read, Write},
     net::{TcpListener, TcpStream},
     sync::{Arc, Mutex},
@@ -107,7 +108,7 @@ fn the_client_leaves_a_paused_node_and_returns_to_it() {
     runtime.block_on(async {
         let reads = async { assert_eq!(node_of(&reader).await, "second") };
         let writes = async {
-            assert!(matches!(writer.set("lost", "1").await, Err(Failure::Unknown(_))));
+            assert_matches!(writer.set("lost", "1").await, Err(Failure::Unknown(_)));
             assert_eq!(writer.set("next", "1").await, Ok(()));
         };
         let retries = async { assert_eq!(retrier.set("retried", "1").await, Ok(())) };
@@ -216,13 +217,13 @@ fn the_outcome_of_a_retried_write_covers_all_its_tries() {
     };
     assert_eq!(write(&[503, 504, 200], PATIENCE), (Ok(true), 3));
     assert_eq!(write(&[504, 412], PATIENCE), (Ok(false), 2));
-    assert!(matches!(write(&[503, 403], PATIENCE), (Err(Failure::Denied(_)), 2)));
-    assert!(matches!(write(&[504, 503, 403], PATIENCE), (Err(Failure::Unknown(_)), 3)));
+    assert_matches!(write(&[503, 403], PATIENCE), (Err(Failure::Denied(_)), 2));
+    assert_matches!(write(&[504, 503, 403], PATIENCE), (Err(Failure::Unknown(_)), 3));
     // A release that does not know `Idempotency-Key` has no `/kv/` either.
-    assert!(matches!(write(&[404], PATIENCE), (Err(Failure::Invalid(_)), 1)));
+    assert_matches!(write(&[404], PATIENCE), (Err(Failure::Invalid(_)), 1));
     let short = Duration::from_millis(150);
-    assert!(matches!(write(&[503], short).0, Err(Failure::NotNow(_))));
-    assert!(matches!(write(&[504, 503], short).0, Err(Failure::Unknown(_))));
+    assert_matches!(write(&[503], short).0, Err(Failure::NotNow(_)));
+    assert_matches!(write(&[504, 503], short).0, Err(Failure::Unknown(_)));
 }
 
 #[test]
@@ -231,7 +232,7 @@ fn without_retries_a_write_is_sent_once_and_the_next_one_goes_elsewhere() {
     let _inside = runtime.enter();
     let nodes = [Mock::answering(&[504, 503]), Mock::answering(&[200])];
     let client = Client::new(nodes.iter().map(|node| &node.address));
-    assert!(matches!(runtime.block_on(client.set("key", "1")), Err(Failure::Unknown(_))));
+    assert_matches!(runtime.block_on(client.set("key", "1")), Err(Failure::Unknown(_)));
     assert_eq!(runtime.block_on(client.set("key", "2")), Ok(()));
     assert_eq!(nodes.map(|node| node.keys()), [[None], [None]]);
 }

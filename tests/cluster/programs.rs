@@ -1,6 +1,6 @@
 //! The client for programs in Rust.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use futures_util::TryStreamExt;
 use matrixkv::client::{Client, Failure, Keys, Step, Txn, When};
@@ -44,7 +44,7 @@ fn a_program_in_rust_uses_all_of_its_client() {
         assert_eq!(client.delete_if(key, When::Version(first.version)).await, Ok(false));
         client.delete(key).await.unwrap();
         assert_eq!(client.get(key).await, Ok(None));
-        assert!(matches!(client.set("", "no key").await, Err(Failure::Invalid(_))));
+        assert_matches!(client.set("", "no key").await, Err(Failure::Invalid(_)));
     });
 
     runtime.block_on(client.set_for("short", "1", Duration::from_millis(50))).unwrap();
@@ -52,7 +52,7 @@ fn a_program_in_rust_uses_all_of_its_client() {
 
     drop(node);
     let refused = runtime.block_on(client.set("b", "2"));
-    assert!(matches!(refused, Err(Failure::NotNow(_))), "it did not happen: {refused:?}");
+    assert_matches!(refused, Err(Failure::NotNow(_)), "it did not happen: {refused:?}");
 }
 
 #[tokio::test]

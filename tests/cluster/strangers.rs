@@ -1,6 +1,7 @@
 //! A client without a cluster reaches the ports of a node. It may join and register, and can break nothing.
 
 use std::{
+    assert_matches,
     io::{Read, Write},
     time::Duration,
 };
@@ -99,10 +100,7 @@ fn a_stranger_ends_neither_store_nor_prophet() {
     let reversed = Request::Data(DataRequest::new(shard, Epoch::FIRST, Duration::from_secs(1), op));
     let mut client = Stranger::knock(&node.plan.address_at(20002), Channel::Client, ClusterId::NONE);
     let answer = client.ask(1, reversed);
-    assert!(
-        matches!(answer, Response::Data(DataReply::Refused(Refusal { cause: RefusalCause::Unavailable, .. }))),
-        "{answer:?}"
-    );
+    assert_matches!(answer, Response::Data(DataReply::Refused(Refusal { cause: RefusalCause::Unavailable, .. })));
 
     let peer = Peer { replica: ReplicaId(u64::MAX), store: StoreId(u64::MAX), role: PeerRole::Voter };
     let (range, epoch) = (KeyRange::all(), Epoch { conf_ver: u64::MAX, version: u64::MAX });
@@ -112,7 +110,7 @@ fn a_stranger_ends_neither_store_nor_prophet() {
     let heartbeats = ProphetRequest::ShardHeartbeats { store: StoreId(1), heartbeats: vec![heartbeat] };
     let mut store = Stranger::knock(&node.plan.address_at(10001), Channel::Prophet, ClusterId::NONE);
     let answer = store.ask(1, Request::Prophet(heartbeats));
-    assert!(matches!(answer, Response::Prophet(ProphetReply::Later(_))), "{answer:?}");
+    assert_matches!(answer, Response::Prophet(ProphetReply::Later(_)));
 
     assert!(node.reads("k", "v") && node.writes("k", "w") && node.reads("k", "w"));
     assert_eq!(asked(&node, "/shards")["shards"].as_array().unwrap().len(), 1);

@@ -3,6 +3,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test runs on the real world")]
 
 use std::{
+    assert_matches,
     collections::{BTreeSet, VecDeque},
     io::{Read, Write},
     time::Duration,
@@ -174,7 +175,7 @@ async fn a_question_and_its_answer_travel() {
     for call in 0..100 {
         let (from, via, body) = b.message().await;
         assert_eq!((from, body), (identity(1, 9, 1), question(call)));
-        assert!(matches!(via, Via::Accepted(_)));
+        assert_matches!(via, Via::Accepted(_));
         b.network.reply(&via, answer(call));
         let (from, via, body) = a.message().await;
         assert_eq!((from, body), (identity(2, 9, 5), answer(call)));

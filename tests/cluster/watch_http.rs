@@ -1,6 +1,7 @@
 //! `/watch`, as a program without our client reads it.
 
 use std::{
+    assert_matches,
     io::{BufRead, BufReader, Read},
     net::{SocketAddr, TcpStream},
 };
@@ -359,7 +360,7 @@ fn a_slow_watcher_is_cut_off_with_a_token_and_slows_no_other() {
     let mut cut_offs = 0;
     for number in 0..WRITES {
         let key = key_of(slow.event()).unwrap_or_else(|event| {
-            assert!(matches!(event, Event::Error { code: Code::Slow, .. }), "{event:?}");
+            assert_matches!(event, Event::Error { code: Code::Slow, .. });
             cut_offs += 1;
             slow = Stream::resume(&node, &slow.token());
             key_of(slow.event()).unwrap()

@@ -1,6 +1,7 @@
 //! Watches through the Rust client and `ctl`, and their deletion of ranges.
 
 use std::{
+    assert_matches,
     io::{BufRead, BufReader, Read},
     process::{Child, ChildStdout, Command, Stdio},
     time::Duration,
@@ -118,7 +119,7 @@ fn a_program_hears_each_kind_of_change_of_any_bytes() {
             client.delete_prefix("").await,
             client.delete_range(Keys::range("b", "a")).await,
         ] {
-            assert!(matches!(refused, Err(Failure::Invalid(_))), "{refused:?}");
+            assert_matches!(refused, Err(Failure::Invalid(_)));
         }
         client.set(b"\xfe4", "stays").await.unwrap();
         assert_eq!(heard(&mut watch).await, r"put \xfe4 stays");

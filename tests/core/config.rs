@@ -3,8 +3,11 @@
 
 #![allow(clippy::disallowed_methods, reason = "a test reads the documentation")]
 
-use std::path::{Path, PathBuf};
 use std::time::Duration;
+use std::{
+    assert_matches,
+    path::{Path, PathBuf},
+};
 
 use matrixkv::config::{ClusterSettings, Config, ConfigError, KEYS, KeyInfo, Warning, default_toml};
 
@@ -349,7 +352,7 @@ fn a_missing_file_says_how_to_get_one() {
     for part in ["no/such/cube.toml", "matrixkv config default", "matrixkv demo"] {
         assert!(error.contains(part), "{error}");
     }
-    assert!(matches!(Config::load(Path::new("/")), Err(ConfigError::Unreadable { .. })));
+    assert_matches!(Config::load(Path::new("/")), Err(ConfigError::Unreadable { .. }));
 }
 
 #[test]

@@ -2,6 +2,8 @@
 
 #![allow(clippy::disallowed_methods, reason = "a test writes a file")]
 
+use std::assert_matches;
+
 use matrixkv::config::{Config, KEYS, Loaded, Sources};
 
 /// `NAME=VALUE` is a variable, and `--host=VALUE` that flag.
@@ -127,7 +129,7 @@ fn a_mistake_is_named_with_its_variable() {
         ("LABELS=zone=", "has no value"),
     ] {
         let warnings = loaded(&["HOST=a", given]).warnings;
-        assert!(matches!(&warnings[..], [only] if only.to_string().contains(part)), "{given}: {warnings:?}");
+        assert_matches!(&warnings[..], [only] if only.to_string().contains(part), "{given}: {warnings:?}");
     }
 }
 

@@ -2,6 +2,7 @@
 //! At any moment a node may take its next step, crash, meet its damage, or get its data from the others.
 
 use std::{
+    assert_matches,
     collections::{BTreeSet, VecDeque},
     hash::{DefaultHasher, Hash, Hasher},
     rc::Rc,
@@ -337,9 +338,9 @@ fn the_last_good_copy_is_never_given_up() {
 #[test]
 fn a_node_without_peers_keeps_files_that_do_not_open() {
     let (mut life, now, alone) = (FolderLife::default(), Instant::default(), Local::default());
-    assert!(matches!(life.step(now, Event::Done, &alone), Action::Open));
+    assert_matches!(life.step(now, Event::Done, &alone), Action::Open);
     let action = life.step(now, Event::NotOpened { fault: ReadFault::WrongBytes, why: String::new() }, &alone);
-    assert!(matches!(action, Action::Exit(_)), "{action:?}");
+    assert_matches!(action, Action::Exit(_));
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! The diagnosis of a cluster, from answers that are made by hand.
 
-use std::collections::BTreeMap;
+use std::{assert_matches, collections::BTreeMap};
 
 use matrixkv::{
     folder_life::{Action, Event, FolderLife, Local, Survey},
@@ -65,8 +65,8 @@ fn files_stay_aside_while_a_store_does_not_report_on_its_disk() {
         life.step(Instant::default(), Event::Surveyed(survey), &local)
     };
     let disks = [(StoreId(1), DiskReport { store: StoreId(1), ..DiskReport::default() })].into();
-    assert!(matches!(next_action(RollCall { disks, ..roll_call(Vec::new()) }), Action::Verify));
-    assert!(matches!(next_action(roll_call(Vec::new())), Action::Look));
+    assert_matches!(next_action(RollCall { disks, ..roll_call(Vec::new()) }), Action::Verify);
+    assert_matches!(next_action(roll_call(Vec::new())), Action::Look);
 }
 
 /// An administrator who is not told of the new half takes its next replica away.

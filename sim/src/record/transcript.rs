@@ -175,6 +175,8 @@ fn append(message: &mut Vec<u8>, bytes: &[u8]) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::{history::Outcome, record::Effect};
 
@@ -219,7 +221,7 @@ mod tests {
         assert_eq!(shown, expected);
         assert_eq!((exchanges[0].effect, exchanges[2].effect), (Effect::Nothing, Effect::Delete));
         assert_eq!((exchanges[2].outcome(), &exchanges[2].keys), (Outcome::Unknown, &vec![b"j\xff".to_vec()]));
-        assert!(matches!(&notes[..], [only] if only.text == "delete \"k\"" && Some(only.at) > exchanges[3].ended));
+        assert_matches!(&notes[..], [only] if only.text == "delete \"k\"" && Some(only.at) > exchanges[3].ended);
     }
 
     #[test]

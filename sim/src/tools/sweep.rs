@@ -252,6 +252,8 @@ impl Screen {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::fault::Fault;
     use crate::record::{DONE, REFUSED};
@@ -283,7 +285,7 @@ mod tests {
         let (last, others) = probes.split_last().expect("the server has probes");
         others.iter().for_each(|probe| sums.counters.probe(probe.situation, 1));
         let complaints = sums.complaints(&Profile::all(), LENGTH);
-        assert!(matches!(&complaints[..], [only] if only.contains(last.situation)), "{complaints:?}");
+        assert_matches!(&complaints[..], [only] if only.contains(last.situation), "{complaints:?}");
         sums.counters.probe(last.situation, 1);
         assert_eq!(sums.complaints(&Profile::all(), LENGTH), [""; 0]);
     }

@@ -1,6 +1,7 @@
 //! The API for a user's tests: its faults, its machines, its reports and its refusals.
 
 use std::{
+    assert_matches,
     panic::catch_unwind,
     process::Command,
     sync::{
@@ -28,7 +29,7 @@ fn refusal(test: fn()) -> String {
 fn a_lost_answer_hides_a_write_that_happened() {
     calm().run(|sim| async move {
         assert!(sim.inject("lost-answers").await);
-        assert!(matches!(sim.client().set("key", "value").await, Err(Failure::Unknown(_))));
+        assert_matches!(sim.client().set("key", "value").await, Err(Failure::Unknown(_)));
         sim.heal().await;
         assert_eq!(sim.client().get("key").await.unwrap().unwrap().value, "value");
     });
@@ -105,7 +106,7 @@ fn a_failure_is_shrunk_drawn_and_replayed() {
     if ["MATRIXKV_SEED", "MATRIXKV_PLAN"].iter().any(|name| std::env::var_os(name).is_some()) {
         return;
     }
-    assert!(matches!(failure.faults(), [only] if only.starts_with("lost-answers")));
+    assert_matches!(failure.faults(), [only] if only.starts_with("lost-answers"));
     let replay = |name, value: &std::ffi::OsStr| {
         let mut child = Command::new(std::env::current_exe().unwrap());
         let output = child.args(["a_failure_is_shrunk", "--nocapture"]).env(name, value).output().unwrap();

@@ -4,6 +4,7 @@
 #![allow(unexpected_cfgs, reason = "the guide sets `tokio_unstable`, and this workspace does not")]
 
 use std::{
+    assert_matches,
     future::{pending, ready},
     panic::catch_unwind,
     sync::{
@@ -39,7 +40,7 @@ fn a_client_from_new_meets_the_simulated_cluster_and_its_faults() {
         assert_eq!(sim.client().get("visits").await.unwrap().unwrap().value, "4");
 
         assert!(sim.inject("lost-answers").await);
-        assert!(matches!(client.set("key", "value").await, Err(Failure::Unknown(_))));
+        assert_matches!(client.set("key", "value").await, Err(Failure::Unknown(_)));
     });
 }
 

@@ -1,7 +1,7 @@
 //! One store whose data are several times its caches. These tests count the reads that wait for the disk, and who
 //! waits for them: a turn, a reader thread or the flush.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{assert_matches, collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use matrixkv::{
@@ -183,7 +183,7 @@ fn no_turn_waits_for_cold_rows_and_bulk_work_reads_many_at_once() {
     let mut node = Node::filled();
     node.judge("gets", 1, |node| {
         for (number, answer) in (0..).zip(node.ask((0..1000).map(|number| Op::get(key(number))))) {
-            assert!(matches!(answer, Answer::Found(Some(found), _) if found.value == value(number)));
+            assert_matches!(answer, Answer::Found(Some(found), _) if found.value == value(number));
         }
     });
     node.judge("puts", 5, |node| {

@@ -1,6 +1,7 @@
 //! `check` and `convert` as a shell or another program meets them.
 
 use std::{
+    assert_matches,
     io::Write,
     path::{Path, PathBuf},
     process::{Command, Output, Stdio},
@@ -127,7 +128,7 @@ fn a_key_gets_a_file() {
         let history = History::open(&folder.join(file)).unwrap();
         assert!(history.events.len() == 6 && history.events.iter().all(|event| event.key == key), "{file}");
         let verdict = check_operations(&history.operations, Budget::default());
-        assert!(matches!(verdict, Verdict::Violation { .. }), "{verdict}");
+        assert_matches!(verdict, Verdict::Violation { .. }, "{verdict}");
     }
 }
 

@@ -343,6 +343,8 @@ fn range(value: &[u8], from: i64, to: i64) -> Bytes {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::wire::{Change, Found, Seen};
 
@@ -371,7 +373,7 @@ mod tests {
         assert_eq!(after(OnKey::SetRange(3, "xy".into()), Slot::MISSING), (Reply::Number(5), put("\0\0\0xy")));
         assert_eq!(after(OnKey::SetRange(1, "xy".into()), slot("abcd", Some(5), None)).1, put("axyd"));
         assert_eq!(after(OnKey::SetRange(3, "".into()), Slot::MISSING), (Reply::Number(0), None));
-        assert!(matches!(after(OnKey::SetRange(usize::MAX, "x".into()), Slot::MISSING), (Reply::Error(_), None)));
+        assert_matches!(after(OnKey::SetRange(usize::MAX, "x".into()), Slot::MISSING), (Reply::Error(_), None));
     }
 
     #[test]

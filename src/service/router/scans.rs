@@ -232,6 +232,8 @@ pub(crate) async fn join_pages<F: Future<Output = Result<(Vec<(Bytes, Bytes)>, O
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -239,6 +241,6 @@ mod tests {
         let page =
             |range: KeyRange, _, _| async { Ok((vec![(range.start.into(), Bytes::new())], Some(range.end.into()))) };
         let joined = join_pages(vec![KeyRange::of_prefix(b"user/")], Order::Ascending, 1, 100, page).now_or_never();
-        assert!(matches!(joined, Some(Ok(Scanned { next: None, .. }))), "{joined:?}");
+        assert_matches!(joined, Some(Ok(Scanned { next: None, .. })));
     }
 }

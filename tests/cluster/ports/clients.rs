@@ -1,7 +1,7 @@
 //! The rows in which a client does something unusual.
 
 use std::{
-    fs,
+    assert_matches, fs,
     io::{Read, Write},
     net::{TcpListener, TcpStream},
     sync::mpsc,
@@ -81,7 +81,7 @@ pub fn stalled_requests(folder: &Folder) {
     let mut line = Line::open(&Column::Grpc.address(host));
     let [head, _] = grpc_call(1, "KV/Range", &RangeRequest::default());
     line.send(&[preface(), head].concat());
-    assert!(matches!(line.frame_of_call(), Some((HEADERS, flags)) if flags & END_STREAM != 0));
+    assert_matches!(line.frame_of_call(), Some((HEADERS, flags)) if flags & END_STREAM != 0);
     let mut line = Line::open(&Column::Gateway.address(host));
     let watch = post("watch", "", &json!({ "create_request": { "key": "YQ==" } }));
     line.send(&watch[..watch.len() - 1]);

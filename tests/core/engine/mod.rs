@@ -5,7 +5,7 @@ mod heads;
 mod old_commands;
 mod space;
 
-use std::{collections::BTreeMap, path::Path};
+use std::{assert_matches, collections::BTreeMap, path::Path};
 
 use bytes::Bytes;
 use matrixkv::env::MemoryDisk;
@@ -161,7 +161,7 @@ fn another_format_is_refused() {
         engine.commit(batch).unwrap();
         drop(engine);
         let error = Engine::open(&disk, path).err().unwrap();
-        assert!(matches!(error, EngineError::Format { found, .. } if found == format), "{error}");
+        assert_matches!(error, EngineError::Format { found, .. } if found == format, "{error}");
         assert!(error.to_string().contains(remedy), "{error}");
     }
 }

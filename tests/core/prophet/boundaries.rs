@@ -1,5 +1,7 @@
 //! Merges, splits by load, and recoveries that meet a merge.
 
+use std::assert_matches;
+
 use bytes::Bytes;
 use matrixkv::{
     planted::{CAN_PLANT, plant},
@@ -286,12 +288,12 @@ fn a_command_about_a_shard_that_has_not_reported_yet_may_be_repeated() {
     let mut requests = commands.map(|command| ProphetRequest::Admin(command(shard, store))).to_vec();
     requests.push(ProphetRequest::Explain(shard));
     for request in &requests {
-        assert!(matches!(cluster.prophet.ask(1, request.clone()), ProphetReply::Later(_)), "{request:?}");
+        assert_matches!(cluster.prophet.ask(1, request.clone()), ProphetReply::Later(_), "{request:?}");
     }
     // The split has failed.
     (0..20).for_each(|_| cluster.pass(2));
     for request in &requests {
-        assert!(matches!(cluster.prophet.ask(1, request.clone()), ProphetReply::Refused(_)), "{request:?}");
+        assert_matches!(cluster.prophet.ask(1, request.clone()), ProphetReply::Refused(_), "{request:?}");
     }
 }
 
@@ -307,12 +309,12 @@ fn a_command_that_follows_an_unfinished_one_may_be_repeated() {
         (AdminRequest::AddReplica(shard, new), AdminRequest::TransferLeader(shard, new)),
         (AdminRequest::Drain(old), AdminRequest::RemoveStore(old)),
     ] {
-        assert!(matches!(ask(second), ProphetReply::Refused(_)), "{second:?}");
+        assert_matches!(ask(second), ProphetReply::Refused(_), "{second:?}");
         assert_eq!(ask(first), ProphetReply::Accepted);
-        assert!(matches!(ask(second), ProphetReply::Later(_)), "{second:?}");
+        assert_matches!(ask(second), ProphetReply::Later(_), "{second:?}");
     }
     // The new store misses some heartbeats.
     (0..20).for_each(|_| cluster.pass(2));
     let reply = cluster.prophet.ask(1, ProphetRequest::Admin(AdminRequest::AddReplica(cluster.shards[1].id, new)));
-    assert!(matches!(&reply, ProphetReply::Later(why) if why.contains("silent")), "{reply:?}");
+    assert_matches!(&reply, ProphetReply::Later(why) if why.contains("silent"));
 }

@@ -1,6 +1,9 @@
 //! Prophet's group by hand: members that exchange messages, and some that are gone.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::{
+    assert_matches,
+    collections::{BTreeMap, VecDeque},
+};
 
 use matrixkv::prophet::Ended;
 use raft::eraftpb::{Message, MessageType};
@@ -247,7 +250,7 @@ pub(super) fn a_store_stays_while_prophet_needs_the_member_on_its_node() {
     }
     shards.iter().for_each(|shard| drop(leader.shard_heartbeat(shard, &[])));
     let reply = group.request(1, ProphetRequest::Admin(AdminRequest::RemoveStore(third)));
-    assert!(matches!(&reply, ProphetReply::Refused(why) if why.contains("needs its member third")), "{reply:?}");
+    assert_matches!(&reply, ProphetReply::Refused(why) if why.contains("needs its member third"));
     let reply = group.request(1, ProphetRequest::Admin(AdminRequest::RemoveStore(second)));
     assert_eq!(reply, ProphetReply::Accepted, "the member on that node is dead already");
 }
@@ -273,7 +276,7 @@ pub(super) fn an_avoided_leader_does_not_hand_back_before_a_removal() {
     for node in 1..=3 {
         group.request(node, ProphetRequest::Register(Box::new(store(0, node, 1))));
     }
-    assert!(matches!(group.remove(first), ProphetReply::Later(_)), "it hands over first");
+    assert_matches!(group.remove(first), ProphetReply::Later(_), "it hands over first");
     group.run(30);
     assert_eq!(group.remove(first), ProphetReply::Accepted);
 }
@@ -296,7 +299,7 @@ pub(super) fn a_deposed_leader_refuses_no_store() {
     group.deliver(sent);
     group.run(30);
     let answers = &group.answers[..];
-    assert!(matches!(answers, [Send::Reply { reply: ProphetReply::NotLeader(_), .. }]), "{answers:?}");
+    assert_matches!(answers, [Send::Reply { reply: ProphetReply::NotLeader(_), .. }]);
 }
 
 /// Only the leader's own messages tell the member where that leader is.
@@ -309,7 +312,7 @@ pub(super) fn a_member_without_data_answers_a_leader_that_joined_after_it() {
     let third = group.join(3, "third");
     group.run(40);
     let first = group.id("first");
-    assert!(matches!(group.remove(first), ProphetReply::Later(_)), "it hands over first");
+    assert_matches!(group.remove(first), ProphetReply::Later(_), "it hands over first");
     group.run(5);
     assert_eq!(group.leader().prophet.replica(), third);
     group.members.insert("second:1".into(), away);

@@ -10,7 +10,7 @@ mod restore;
 mod users;
 mod version;
 
-use std::{path::Path, time::Duration};
+use std::{assert_matches, path::Path, time::Duration};
 
 use matrixkv::env::MemoryDisk;
 use matrixkv::{
@@ -308,7 +308,7 @@ fn a_new_leader_orders_nothing_before_it_heard_of_the_cluster() {
     let missing = matrixkv::types::ShardId(1 << 40);
     for mistake in [AdminRequest::Undrain(StoreId(1 << 40)), AdminRequest::AddReplica(missing, first)] {
         let reply = prophet.ask(10, ProphetRequest::Admin(mistake));
-        assert!(matches!(&reply, ProphetReply::Refused(why) if why.contains("there is no")), "{reply:?}");
+        assert_matches!(&reply, ProphetReply::Refused(why) if why.contains("there is no"));
     }
     prophet.wait(31);
     let ProphetReply::Refused(why) = prophet.ask(10, drain) else { panic!() };
@@ -746,7 +746,7 @@ fn a_drain_waits_for_stores_that_are_silent_for_a_moment() {
     let drain = ProphetRequest::Admin(AdminRequest::Drain(stores[0].0));
     prophet.wait(4 * HEARTBEAT.as_secs());
     hear(&mut prophet, &stores[..wanted as usize]);
-    assert!(matches!(prophet.ask(1, drain.clone()), ProphetReply::Later(why) if why.contains("do not answer")));
+    assert_matches!(prophet.ask(1, drain.clone()), ProphetReply::Later(why) if why.contains("do not answer"));
     hear(&mut prophet, &stores);
     assert_eq!(prophet.ask(1, drain), ProphetReply::Accepted);
 }

@@ -1,5 +1,7 @@
 //! Stores are given up, and shards go on without the majority of their replicas.
 
+use std::assert_matches;
+
 use matrixkv::{
     types::{Epoch, KeyRange, ShardId},
     wire::{Leaderless, Recovery},
@@ -59,7 +61,7 @@ fn a_shard_goes_on_with_the_longest_log() {
         prophet.wait(10);
         assert!(prophet.report(stores[3], 40, &[]).is_empty());
     }
-    assert!(matches!(prophet.give_up(stores[3]), ProphetReply::Refused(why) if why.contains("drain it if it lives")));
+    assert_matches!(prophet.give_up(stores[3]), ProphetReply::Refused(why) if why.contains("drain it if it lives"));
     for lost in &stores[..3] {
         assert_eq!(prophet.give_up(*lost), ProphetReply::Accepted);
         assert_eq!(prophet.give_up(*lost), ProphetReply::Accepted, "it is so already");
@@ -93,7 +95,7 @@ fn a_shard_goes_on_with_the_longest_log() {
     prophet.shard_heartbeat(recovered, &[]);
     assert!(prophet.report(stores[4], 50, &[]).iter().all(|recovery| recovery.shard != shard.id));
     let reply = prophet.ask(50, ProphetRequest::Membership(vec![ask]));
-    assert!(matches!(reply, ProphetReply::Removed(removed) if removed.len() == 1));
+    assert_matches!(reply, ProphetReply::Removed(removed) if removed.len() == 1);
 }
 
 /// The last replica's log lacks the split that made the second shard, so its rows are those of both.
@@ -295,7 +297,7 @@ fn a_store_in_whose_place_another_one_runs_is_given_up_at_once() {
         prophet.wait(10);
         (1..5).for_each(|n| drop(prophet.report(stores[n - 1], 10 * n as u64, &[])));
     }
-    assert!(matches!(prophet.give_up(stores[2]), ProphetReply::Refused(why) if why.contains("drain it if it lives")));
+    assert_matches!(prophet.give_up(stores[2]), ProphetReply::Refused(why) if why.contains("drain it if it lives"));
     prophet.wait(1);
     let newest = ClusterVersion::BUILD;
     let info = StoreInfo { id: new, node: NodeToken(50), build: newest, folder: newest, ..store(0, 30, 1) };

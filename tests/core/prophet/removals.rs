@@ -1,6 +1,6 @@
 //! No voter and no store is removed that a shard needs for a live majority, and a drain outlasts its store.
 
-use std::collections::BTreeSet;
+use std::{assert_matches, collections::BTreeSet};
 
 use matrixkv::{
     planted::{Bug, CAN_PLANT, plant},
@@ -147,7 +147,7 @@ impl Cluster {
         let info = StoreInfo { node: NodeToken(folder), ..store(id.0, node(place), 1) };
         let heartbeat = StoreHeartbeat { info, quarantined: vec![], leaderless: vec![], without: vec![] };
         let reply = self.prophet.ask(folder, ProphetRequest::StoreHeartbeat(Box::new(heartbeat)));
-        assert!(matches!(reply, ProphetReply::Store(_)), "{reply:?}");
+        assert_matches!(reply, ProphetReply::Store(_));
     }
 
     fn is_removal_refused(&mut self, place: usize, reason: &str) -> bool {
@@ -216,7 +216,7 @@ fn the_last_step_of_a_drain_waits_for_a_live_majority() {
     let mut cluster = Cluster::new(4);
     cluster.drain(1);
     cluster.obey_until(|cluster| cluster.voters().len() == 4);
-    assert!(matches!(cluster.report(), Some(ShardStep::Remove(_))));
+    assert_matches!(cluster.report(), Some(ShardStep::Remove(_)));
     cluster.lagging.extend([2, 3]);
     assert_eq!(cluster.report(), None, "the plan was sound, and its step is not");
     cluster.lagging.remove(&3);
@@ -259,10 +259,10 @@ fn a_command_to_remove_a_voter_is_checked_at_each_order() {
     assert_eq!(cluster.admin(AdminRequest::RemoveReplica(shard, stores[1])), ProphetReply::Accepted);
     assert_eq!(cluster.report(), None);
     cluster.lagging.clear();
-    assert!(matches!(cluster.report(), Some(ShardStep::Remove(_))));
+    assert_matches!(cluster.report(), Some(ShardStep::Remove(_)));
     cluster.dead.insert(2);
     assert_eq!(cluster.report(), None);
-    assert!(matches!(cluster.admin(AdminRequest::RemoveReplica(shard, stores[1])), ProphetReply::Refused(_)));
+    assert_matches!(cluster.admin(AdminRequest::RemoveReplica(shard, stores[1])), ProphetReply::Refused(_));
     assert_eq!(cluster.admin(AdminRequest::RemoveReplica(shard, stores[2])), ProphetReply::Accepted);
     cluster.obey_until(|cluster| cluster.voters().len() == 2);
     assert_eq!(cluster.voters(), [0, 1]);
@@ -353,7 +353,7 @@ fn a_successor_waits_for_a_drain_that_is_being_decided() {
     let (now, request) = (cluster.prophet.now, ProphetRequest::Admin(AdminRequest::Drain(cluster.stores[1])));
     cluster.prophet.prophet.step(now, Input::Request { ticket: Ticket(0), node: NodeToken(1), request });
     let info = StoreInfo { node: NodeToken(21), ..store(0, node(1), 1) };
-    assert!(matches!(cluster.prophet.ask(21, ProphetRequest::Register(Box::new(info))), ProphetReply::NotLeader(_)));
+    assert_matches!(cluster.prophet.ask(21, ProphetRequest::Register(Box::new(info))), ProphetReply::NotLeader(_));
     let successor = cluster.refill(1, 21);
     assert_eq!(state(&mut cluster.prophet, successor), StoreState::Draining);
 }
@@ -409,9 +409,9 @@ fn a_command_outlasts_a_change_that_prophet_had_not_heard_of() {
         assert_eq!(cluster.admin(command(cluster.shard.id, cluster.stores[place])), ProphetReply::Accepted);
         (cluster.report(), cluster.stores[place])
     };
-    assert!(matches!(order_after(RemoveReplica, 1), (Some(ShardStep::Remove(peer)), store) if peer.store == store));
-    assert!(matches!(order_after(TransferLeader, 1), (Some(ShardStep::Lead(peer)), store) if peer.store == store));
-    assert!(matches!(order_after(AddReplica, 3), (Some(ShardStep::Put(peer)), store) if peer.store == store));
+    assert_matches!(order_after(RemoveReplica, 1), (Some(ShardStep::Remove(peer)), store) if peer.store == store);
+    assert_matches!(order_after(TransferLeader, 1), (Some(ShardStep::Lead(peer)), store) if peer.store == store);
+    assert_matches!(order_after(AddReplica, 3), (Some(ShardStep::Put(peer)), store) if peer.store == store);
 }
 
 #[test]
@@ -420,5 +420,5 @@ fn a_removal_that_a_change_has_made_unsafe_is_not_decided_again() {
     assert_eq!(cluster.admin(AdminRequest::RemoveReplica(cluster.shard.id, cluster.stores[0])), ProphetReply::Accepted);
     cluster.obey(ShardStep::Remove(cluster.shard.peers[2]));
     cluster.obey(ShardStep::Remove(cluster.shard.peers[1]));
-    assert!(matches!(cluster.report(), Some(ShardStep::Put(_))), "the last voter stays, and the shard is repaired");
+    assert_matches!(cluster.report(), Some(ShardStep::Put(_)), "the last voter stays, and the shard is repaired");
 }

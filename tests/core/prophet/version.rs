@@ -1,5 +1,7 @@
 //! The version of the cluster, while its nodes get a newer build one after the other.
 
+use std::assert_matches;
+
 use super::*;
 
 const OLD: ClusterVersion = ClusterVersion::FIRST;
@@ -53,8 +55,8 @@ fn the_version_rises_when_all_folders_have_it() {
     prophet.wait(1);
     let refused = prophet.report_version(second, OLD, OLD).unwrap_err();
     assert!(refused.contains("start the node with a newer build"), "{refused}");
-    assert!(matches!(prophet.register_with(30, OLD), ProphetReply::Refused(_)), "an old build comes too late");
-    assert!(matches!(prophet.register_with(40, NEW), ProphetReply::Registered { version: NEW, .. }));
+    assert_matches!(prophet.register_with(30, OLD), ProphetReply::Refused(_), "an old build comes too late");
+    assert_matches!(prophet.register_with(40, NEW), ProphetReply::Registered { version: NEW, .. });
     assert_eq!(prophet.report_version(first, NEW, NEW), Ok((NEW, NEW)), "a new store does not lower it");
 }
 

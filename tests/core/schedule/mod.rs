@@ -3,7 +3,7 @@
 mod plain;
 mod space;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{assert_matches, collections::BTreeMap, time::Duration};
 
 use matrixkv::{
     config::{ClusterSettings, Config},
@@ -503,7 +503,7 @@ fn nothing_moves_where_it_would_not_be_more_apart_or_the_shard_is_not_calm() {
     let apart = made.shard(1, &[1, 2, 3]);
     assert_eq!(location::check(&made.cluster(), &apart), Verdict::Fine, "another zone is no further");
     let crowded = made.shard(2, &[1, 4, 3]);
-    assert!(matches!(location::check(&made.cluster(), &crowded), Verdict::Do(_)));
+    assert_matches!(location::check(&made.cluster(), &crowded), Verdict::Do(_));
     let restless = ShardHeartbeat { down: vec![(replica(2, 3), Duration::from_secs(1))], ..crowded.clone() };
     assert_eq!(location::check(&made.cluster(), &restless), Verdict::Fine, "a replica is silent");
     made.hear(

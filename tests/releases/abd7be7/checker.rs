@@ -1,6 +1,6 @@
 //! A program against the crate `matrixkv-sim` of abd7be7: it records a history, and checks it.
 
-use std::path::Path;
+use std::{assert_matches, path::Path};
 
 use matrixkv_sim::{
     history::{self, Event, EventType, Function, HistoryWriter, Value},
@@ -30,6 +30,6 @@ pub fn main(folder: &Path) {
     assert_eq!(history::read_file(&path).unwrap(), events);
     assert_eq!(linear::read_file(&path).unwrap(), (Format::JsonLines, events.to_vec()));
     let (_, read, verdict) = linear::check_file(&path).unwrap();
-    assert!(matches!(&verdict, Verdict::Violation { key, .. } if key == "k"), "{verdict}");
+    assert_matches!(&verdict, Verdict::Violation { key, .. } if key == "k", "{verdict}");
     assert_eq!(linear::check_operations(&history::operations(&read).unwrap(), Budget::default()), verdict);
 }

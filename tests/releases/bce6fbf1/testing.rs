@@ -1,6 +1,6 @@
 //! A program against `matrixkv_sim::testing` of bce6fbf1. It uses each item of that module.
 
-use std::{path::Path, time::Duration};
+use std::{assert_matches, path::Path, time::Duration};
 
 use matrixkv::{
     client::{Client, Failure, Step, Txn},
@@ -41,7 +41,7 @@ async fn retries(sim: &Sim) {
     let client: Client<TestEnv> = Client::with_env(env, sim.nodes()).with_retries(MINUTE);
     visit(&client).await.unwrap();
     assert!(sim.inject("lost-answers").await);
-    assert!(matches!(visit(&sim.client()).await, Err(Failure::Unknown(_))));
+    assert_matches!(visit(&sim.client()).await, Err(Failure::Unknown(_)));
     visit(&client).await.unwrap();
     assert!(sim.inject("fault = 'pause', node = 'leader of key visits', lasts = '3s'").await);
     visit(&client).await.unwrap();
@@ -79,6 +79,6 @@ fn report() {
     });
     let failure: TestFailure = failed.unwrap_err();
     assert!(failure.seed() == 5 && failure.message().contains("a visit fails"), "{failure}");
-    assert!(matches!(failure.faults(), [only] if only.starts_with("lost-answers")), "{failure:?}");
+    assert_matches!(failure.faults(), [only] if only.starts_with("lost-answers"), "{failure:?}");
     assert!(failure.plan().is_some_and(Path::is_file) && failure.page().is_some_and(Path::is_file));
 }

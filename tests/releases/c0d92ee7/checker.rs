@@ -1,6 +1,6 @@
 //! A program against the crate `matrixkv-checker` of c0d92ee7: it checks the histories beside it.
 
-use std::{path::Path, time::Duration};
+use std::{assert_matches, path::Path, time::Duration};
 
 use matrixkv_checker::{
     history::EventType,
@@ -72,6 +72,6 @@ fn recorded_transactions() {
     }
     let options = transactions::Options { consistency: Consistency::Serializable, initial: None };
     let report: transactions::Report = transactions::judge(&history, &options);
-    assert!(matches!(report.finding, Finding::Valid), "{}", report.json("recorded"));
+    assert_matches!(report.finding, Finding::Valid, "{}", report.json("recorded"));
     assert_eq!((report.workload, report.transactions, report.keys), (history.workload(), 2, 1));
 }

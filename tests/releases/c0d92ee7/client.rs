@@ -1,7 +1,7 @@
 //! A program against the crate `matrixkv` of c0d92ee7, with the items that 28b82ad lacks. Its patterns name every field
 //! and variant, so that a new one fails to compile here as it would for a user.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use futures_util::StreamExt;
 use matrixkv::{
@@ -73,7 +73,7 @@ async fn watches(client: &Client) {
         match start {
             Start::Now => {}
             Start::List => {
-                assert!(matches!(change(&mut watch).await, Event::Put { is_listed: true, .. }));
+                assert_matches!(change(&mut watch).await, Event::Put { is_listed: true, .. });
                 assert_eq!(change(&mut watch).await, Event::Listed);
             }
         }
@@ -93,12 +93,12 @@ async fn watches(client: &Client) {
         assert_eq!(change(&mut watch).await, Event::Expire("jobs/2".into()));
 
         client.set("jobs/3", "last").await.unwrap();
-        assert!(matches!(change(&mut watch).await, Event::Put { .. }));
+        assert_matches!(change(&mut watch).await, Event::Put { .. });
         client.delete_prefix("jobs/").await.unwrap();
         assert_eq!(change(&mut watch).await, Event::DeleteRange(Keys { start: "jobs/".into(), end: "jobs0".into() }));
 
         client.set("jobs/1", "for the stream").await.unwrap();
-        assert!(matches!(watch.next().await, Some(Ok(_))));
+        assert_matches!(watch.next().await, Some(Ok(_)));
     }
 }
 

@@ -1,5 +1,7 @@
 //! Each form of EDN keeps its value.
 
+use std::assert_matches;
+
 use super::*;
 
 #[test]
@@ -47,7 +49,7 @@ fn wrong_text_is_refused_with_the_reason() {
         ("[7x]", "7x is no number or keyword"),
         (r#""\q""#, "a string has an unknown escape"),
     ] {
-        assert!(matches!(read(text), Err(Fault::Wrong(why, _)) if why == reason), "{:?}", read(text));
+        assert_matches!(read(text), Err(Fault::Wrong(why, _)) if why == reason, "{:?}", read(text));
     }
 }
 

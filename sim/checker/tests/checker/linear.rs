@@ -1,9 +1,12 @@
 //! The linearizability checker against everything that is known to be true: verdicts of others on real histories,
 //! brute force on small ones, histories made linearizable, and those made wrong on purpose.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Instant;
+use std::{
+    assert_matches,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use fastrand::Rng;
 use matrixkv_checker::history::{Event, EventType, Function, Operation, Outcome, Value, operations};
@@ -400,7 +403,7 @@ fn a_spent_budget_is_undecided() {
         [Budget { steps: 100, ..ample }, Budget { configurations: 10, ..ample }, Budget { text_bytes: 100, ..ample }]
     {
         let verdict = check(&history, budget);
-        assert!(matches!(verdict, Verdict::Undecided { .. }), "{verdict}");
+        assert_matches!(verdict, Verdict::Undecided { .. }, "{verdict}");
         assert!(verdict.to_string().starts_with("undecided: "), "{verdict}");
     }
 }
@@ -422,7 +425,7 @@ fn an_undecided_key_does_not_hide_a_violation() {
     history.push(read(EventType::Invoke, Value::Text(None)));
     history.push(read(EventType::Ok, Value::Text(Some("never written".into()))));
     let verdict = check(&history, Budget { steps: 20, ..Budget::default() });
-    assert!(matches!(&verdict, Verdict::Violation { key, .. } if key == "z"), "{verdict}");
+    assert_matches!(&verdict, Verdict::Violation { key, .. } if key == "z", "{verdict}");
 }
 
 #[test]

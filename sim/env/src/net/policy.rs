@@ -203,6 +203,8 @@ impl Links {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -215,7 +217,7 @@ mod tests {
         assert!((2800..3200).contains(&count(|fate| *fate == Fate::Lost)));
         assert!((1250..1550).contains(&count(|fate| matches!(fate, Fate::Arrives { again: Some(_), .. }))));
         assert!((600..800).contains(&count(|fate| matches!(fate, Fate::Arrives { late: true, .. }))));
-        assert!(matches!(links.fate((1, 0)), Fate::Arrives { late: false, again: None, .. }));
+        assert_matches!(links.fate((1, 0)), Fate::Arrives { late: false, again: None, .. });
     }
 
     #[test]
@@ -223,9 +225,9 @@ mod tests {
         let mut links = Links::new(1);
         assert!(links.cut((0, 1), 5) && !links.cut((0, 1), 6));
         assert_eq!(links.fate((0, 1)), Fate::Cut);
-        assert!(matches!(links.fate((1, 0)), Fate::Arrives { .. }));
+        assert_matches!(links.fate((1, 0)), Fate::Arrives { .. });
         assert_eq!((links.mend((0, 1)), links.mend((0, 1))), (Some(5), None));
-        assert!(matches!(links.fate((0, 1)), Fate::Arrives { .. }));
+        assert_matches!(links.fate((0, 1)), Fate::Arrives { .. });
     }
 
     #[test]

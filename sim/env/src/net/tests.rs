@@ -1,4 +1,4 @@
-use std::{io, net::Ipv4Addr};
+use std::{assert_matches, io, net::Ipv4Addr};
 
 use madsim::{
     runtime::{Handle, NodeHandle},
@@ -177,7 +177,7 @@ fn a_failure_is_listed_with_its_cause_until_the_link_works() {
             a.ask(1, 1);
             a.expect(&["dropped 1"]).await;
             let failures = a.network.failures();
-            assert!(matches!(&failures[..], [only] if only.address == "node1:81" && only.why == cause), "{failures:?}");
+            assert_matches!(&failures[..], [only] if only.address == "node1:81" && only.why == cause, "{failures:?}");
             world.net.mend_all();
             sleep(Duration::from_secs(70)).await;
             assert_eq!(a.network.failures(), [], "nothing was sent since");

@@ -66,6 +66,8 @@ pub fn reply(ask: &Ask, answer: &Answer) -> Reply {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn answered(f: Function, status: u16, body: &'static str) -> Reply {
@@ -84,6 +86,6 @@ mod tests {
             answered(Function::Set, 503, r#"{"error":"etcdserver: no leader"}"#),
             Reply::Error("etcdserver: no leader".into())
         );
-        assert!(matches!(answered(Function::Set, 200, "{}"), Reply::Nonsense(_)));
+        assert_matches!(answered(Function::Set, 200, "{}"), Reply::Nonsense(_));
     }
 }

@@ -208,6 +208,8 @@ impl Follower<'_> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use matrixkv::types::{Epoch, Fact};
 
     use super::{Change::*, *};
@@ -247,9 +249,9 @@ mod tests {
             &[Expire, Put(4)],
         ];
         for changes in wrong {
-            assert!(matches!(judge(false, &events(changes)), Err(Wrong::Event(_))), "{changes:?}");
+            assert_matches!(judge(false, &events(changes)), Err(Wrong::Event(_)), "{changes:?}");
         }
-        assert!(matches!(judge(false, &events(&[Put(2), Delete])), Err(Wrong::Behind(_))));
+        assert_matches!(judge(false, &events(&[Put(2), Delete])), Err(Wrong::Behind(_)));
     }
 
     #[test]

@@ -1,6 +1,8 @@
 //! The disk fails inside the repair of a value. Only a place that cannot be read makes the file count as damaged, since
 //! a node gives such a file up in the end.
 
+use std::assert_matches;
+
 use bytes::Bytes;
 use matrixkv::{
     engine::{Batch, Engine, EngineError, Table},
@@ -21,7 +23,7 @@ fn failed_repair(arm: impl FnOnce(&SimDisk)) -> EngineError {
     engine.end_segment().unwrap();
     while engine.flush().unwrap() {}
     assert!(disk.flip_bit(".values", Some(disk.find(".values", &value).unwrap())));
-    assert!(matches!(engine.view().get(Table::Data, b"key"), Err(EngineError::DamagedValue(_))));
+    assert_matches!(engine.view().get(Table::Data, b"key"), Err(EngineError::DamagedValue(_)));
     arm(&disk);
     engine.repair(&engine.damaged_values()[0], Some(value)).unwrap_err()
 }
@@ -30,7 +32,7 @@ fn failed_repair(arm: impl FnOnce(&SimDisk)) -> EngineError {
 fn a_failed_write_or_sync_of_a_repair_is_no_damage() {
     for among in [Among::All, Among::Syncs] {
         let error = failed_repair(|disk| disk.arm_error_among(among, 1));
-        assert!(matches!(error, EngineError::Disk(_)), "{error:?}");
+        assert_matches!(error, EngineError::Disk(_));
     }
 }
 
@@ -43,6 +45,6 @@ fn a_repair_meets_a_bad_sector() {
                 disk.arm_error(1);
             }
         });
-        assert!(matches!(error, EngineError::BadFile(ReadFault::Unreadable, _)), "{error:?}");
+        assert_matches!(error, EngineError::BadFile(ReadFault::Unreadable, _));
     }
 }

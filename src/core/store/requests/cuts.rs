@@ -482,6 +482,8 @@ impl Feature for Cuts {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -505,6 +507,6 @@ mod tests {
         assert_eq!([cuts.late_pause(at(9)), cuts.late_pause(at(10))], [None, Some(cut)]);
         assert!(cuts.end_pause(cut, at(10), &mut out).is_empty() && !cuts.is_paused());
         assert_eq!(cuts.not_before, at(100));
-        assert!(matches!(out.send_before_commit[..], [Send::Cut { ticket: Ticket(7), reply: CutReply::Later(_) }]));
+        assert_matches!(out.send_before_commit[..], [Send::Cut { ticket: Ticket(7), reply: CutReply::Later(_) }]);
     }
 }

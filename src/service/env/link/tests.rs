@@ -1,6 +1,6 @@
 //! A link gives what was sent, or a verdict, however the bytes were damaged.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use proptest::prelude::*;
 
@@ -202,7 +202,7 @@ fn an_envelope_of_another_incarnation_is_stray() {
     ] {
         let mut bytes = hello.clone();
         put_envelope(&mut bytes, &envelope);
-        assert!(matches!(refusal(&bytes), Refusal::Stray { .. }), "{envelope:?}");
+        assert_matches!(refusal(&bytes), Refusal::Stray { .. }, "{envelope:?}");
     }
 }
 
@@ -248,7 +248,7 @@ fn the_hello_decides_whether_a_peer_is_accepted() {
     assert_eq!(judge(OURS, OURS), Ok(()));
     let newer = Refusal::Superseded { node: NodeToken(1), incarnation: Incarnation(4), newer: Incarnation(5) };
     assert_eq!(judge(OURS, identity(1, 9, 5)), Err(newer));
-    assert!(matches!(judge(OURS, identity(1, 9, 3)), Err(Refusal::OldIncarnation { .. })));
+    assert_matches!(judge(OURS, identity(1, 9, 3)), Err(Refusal::OldIncarnation { .. }));
     let hello = Hello::new(THEIRS, Channel::Raft);
     let refused = super::judge(&OURS, &hello, &[Channel::Client]);
     assert_eq!(refused, Err(Refusal::Channel(Channel::Raft)));

@@ -457,6 +457,8 @@ pub(in crate::node) fn second_cluster(config: &Config, first: ClusterId, told: I
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::env::real::RealEnv;
 
@@ -476,7 +478,7 @@ mod tests {
         assert!(why.to_string().ends_with("disown-incarnation = 1"), "{why}");
         config.disown_incarnation = 1;
         let record = admit(&env, &config, ClusterVersion::BUILD, refused).unwrap();
-        assert!(matches!(record.membership, Membership::Member(_)));
+        assert_matches!(record.membership, Membership::Member(_));
     }
 
     /// Otherwise idle nodes would keep each other writing, or a copy that lacks the next write would pass.

@@ -128,6 +128,8 @@ pub(super) fn judge(host: &str, peers: &[String], answers: &[Answer]) -> Verdict
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -165,8 +167,8 @@ mod tests {
             (Ok(Some(Standing { had_cluster: true, ..empty("c") })), "damaged files"),
             (Ok(Some(empty("b"))), "the address of c"),
         ] {
-            assert!(matches!(of_first(last), Verdict::Wait(why) if why.contains(cause)), "{cause}");
+            assert_matches!(of_first(last), Verdict::Wait(why) if why.contains(cause), "{cause}");
         }
-        assert!(matches!(judge("b", &peers, &[Ok(Some(empty("a"))), Ok(Some(empty("c")))]), Verdict::Wait(_)));
+        assert_matches!(judge("b", &peers, &[Ok(Some(empty("a"))), Ok(Some(empty("c")))]), Verdict::Wait(_));
     }
 }

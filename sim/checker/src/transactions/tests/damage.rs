@@ -1,7 +1,7 @@
 //! Random histories: long ones that are strictly serializable and then damaged, and short ones on which every serial
 //! order is tried.
 
-use std::collections::BTreeMap;
+use std::{assert_matches, collections::BTreeMap};
 
 use fastrand::Rng;
 
@@ -147,13 +147,13 @@ fn one_damage_in_a_long_history_is_found() {
         let mut rng = Rng::with_seed(seed);
         let history = serial_history(1000, 5, &mut rng);
         let verdict = check(&history);
-        assert!(matches!(verdict, Verdict::StrictlySerializable { .. }), "seed {seed}: {verdict}");
+        assert_matches!(verdict, Verdict::StrictlySerializable { .. }, "seed {seed}: {verdict}");
         let elements = settled_elements(&history);
         let (place, number, end) = elements[rng.usize(..elements.len())];
 
         let mut stale = history.clone();
         list(&mut stale, place).truncate(number);
-        assert!(matches!(check(&stale), Verdict::Violation(_)), "seed {seed}: a stale read");
+        assert_matches!(check(&stale), Verdict::Violation(_), "seed {seed}: a stale read");
 
         let mut lost = history.clone();
         let element = list(&mut lost, place)[number].clone();
@@ -162,7 +162,7 @@ fn one_damage_in_a_long_history_is_found() {
                 elements.retain(|one| *one != element);
             }
         }
-        assert!(matches!(check(&lost), Verdict::Violation(_)), "seed {seed}: {element} is lost");
+        assert_matches!(check(&lost), Verdict::Violation(_), "seed {seed}: {element} is lost");
 
         // Two elements in one read, of which the second was appended after the writer of the first had ended.
         let later = elements.iter().find(|(other, later, other_end)| {
@@ -172,7 +172,7 @@ fn one_damage_in_a_long_history_is_found() {
         if let Some((_, later, _)) = later {
             let mut swapped = history.clone();
             list(&mut swapped, place).swap(number, *later);
-            assert!(matches!(check(&swapped), Verdict::Violation(_)), "seed {seed}: a swap");
+            assert_matches!(check(&swapped), Verdict::Violation(_), "seed {seed}: a swap");
         }
     }
 }

@@ -7,6 +7,8 @@ mod reports;
 pub(super) mod store;
 mod weak_levels;
 
+use std::assert_matches;
+
 use super::{Consistency, History, Level, Options, Report, Verdict, Violation, Workload, check, is_history, judge};
 
 const WORKLOADS: [Workload; 2] = [Workload::ListAppend, Workload::RwRegister];
@@ -108,7 +110,7 @@ fn real_time_makes_a_difference() {
     for (steps, anomaly) in cases {
         let found = violation(&one_by_one(&steps));
         assert_eq!((found.anomaly, found.weaker), (anomaly, Some(Level::Serializability)), "{found}");
-        assert!(matches!(verdict(&overlapping(&steps)), Verdict::StrictlySerializable { .. }), "{steps:?}");
+        assert_matches!(verdict(&overlapping(&steps)), Verdict::StrictlySerializable { .. }, "{steps:?}");
     }
     // The last transaction ends before the first begins, and one overlaps with both.
     let text = "
@@ -204,12 +206,12 @@ fn impossible_reads_have_their_names() {
 #[test]
 fn transactions_without_an_outcome_count_if_they_were_seen() {
     let unseen = ["ok [[:r :y [1]] [:r :x nil]]", "info [[:append :x 1] [:append :y 2]]", "ok [[:append :y 1]]"];
-    assert!(matches!(verdict(&overlapping(&unseen)), Verdict::StrictlySerializable { .. }));
+    assert_matches!(verdict(&overlapping(&unseen)), Verdict::StrictlySerializable { .. });
     let seen = ["ok [[:r :y [1 2]] [:r :x nil]]", "info [[:append :x 1] [:append :y 2]]", "ok [[:append :y 1]]"];
     assert_eq!(violation(&overlapping(&seen)).anomaly, "G-single");
     // It may act long after the client gave up.
     let late = ["info [[:append :x 1]]", "ok [[:r :x nil]]", "ok [[:r :x [1]]]"];
-    assert!(matches!(verdict(&one_by_one(&late)), Verdict::StrictlySerializable { .. }));
+    assert_matches!(verdict(&one_by_one(&late)), Verdict::StrictlySerializable { .. });
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! Long histories of correct stores, as they are and with one anomaly planted in them.
 
+use std::assert_matches;
+
 use fastrand::Rng;
 
 use super::{WORKLOADS, judged, models, one_by_one, overlapping, store::Run};
@@ -31,7 +33,7 @@ fn a_store_passes_its_model_and_the_weaker_ones() {
             let history = run(workload, store, &mut Rng::with_seed(seed));
             for model in models().filter(|model| implies(store, *model)) {
                 let report = judged(&history, model);
-                assert!(matches!(report.finding, Finding::Valid), "{workload}, {store}, seed {seed}: {report}");
+                assert_matches!(report.finding, Finding::Valid, "{workload}, {store}, seed {seed}: {report}");
                 assert!(report.failed > 0 && report.unobserved > 0, "{report:?}");
             }
         }
@@ -45,7 +47,7 @@ fn a_store_fails_each_stronger_model() {
             Run { workload, consistency: store, transactions: 1000, clients: 4, keys: 4, keys_last: 100 }.history(1);
         for model in models().filter(|model| !implies(store, *model)) {
             let report = judged(&history, model);
-            assert!(matches!(report.finding, Finding::Violation(_)), "{workload}, {store}: {report}");
+            assert_matches!(report.finding, Finding::Violation(_), "{workload}, {store}: {report}");
         }
     }
 }
@@ -165,7 +167,7 @@ fn a_stale_read_of_a_register_is_found_at_any_distance() {
         .unwrap();
         history.transactions[place[0]].operations[place[1]].action = Action::ReadRegister(Some(value));
         let report = judged(&history, StrictSerializable);
-        assert!(matches!(report.finding, Finding::Violation(_)), "seed {seed}: {report}");
+        assert_matches!(report.finding, Finding::Violation(_), "seed {seed}: {report}");
     }
 }
 
@@ -194,6 +196,6 @@ fn a_short_history_is_searched() {
         "ok [[:r :y 2] [:r :a 1] [:r :b 1]]",
     ];
     let report = |steps| judged(&History::parse(&overlapping(steps)).unwrap(), Serializable);
-    assert!(matches!(report(&steps).finding, Finding::Violation(found) if found.anomaly == "G-nonadjacent"));
-    assert!(matches!(report(&steps[..7]).finding, Finding::Valid));
+    assert_matches!(report(&steps).finding, Finding::Violation(found) if found.anomaly == "G-nonadjacent");
+    assert_matches!(report(&steps[..7]).finding, Finding::Valid);
 }

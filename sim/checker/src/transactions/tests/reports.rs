@@ -1,5 +1,7 @@
 //! The text and the JSON of reports, and the histories that get no verdict.
 
+use std::assert_matches;
+
 use serde_json::json;
 
 use super::{judged, one_by_one};
@@ -65,8 +67,8 @@ fn an_initial_value_is_suggested_where_it_explains_the_history() {
     let steps = ["ok [[:r :x 0] [:w :x 1]]", "ok [[:r :x 1] [:r :y 0]]"];
     let without = report(&steps, None).to_string();
     assert!(without.contains("garbage-read") && without.ends_with("try --initial 0"), "{without}");
-    assert!(matches!(report(&steps, Some(0)).finding, Finding::Valid));
-    assert!(matches!(report(&steps, Some(1)).finding, Finding::Undecided(_)));
+    assert_matches!(report(&steps, Some(0)).finding, Finding::Valid);
+    assert_matches!(report(&steps, Some(1)).finding, Finding::Undecided(_));
     assert!(report(&["ok [[:r :x nil]]", "ok [[:w :x 1]]"], Some(0)).to_string().contains("garbage-read"));
 
     let stale = ["ok [[:w :x 1]]", "ok [[:r :x 0]]"];
