@@ -255,6 +255,6 @@ fn in_a_target_folder_the_server_is_built_first() {
     std::fs::create_dir_all(&folder).unwrap();
     std::fs::write(folder.join("build"), "exit 9").unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_matrixkv-sim"));
-    let output = command.env("CARGO", "sh").current_dir(folder).args(["chaos", "--seconds", "0"]).output().unwrap();
+    let output = command.env("CARGO", "sh").current_dir(folder).arg("chaos").output().unwrap();
     assert_eq!(String::from_utf8_lossy(&output.stderr), "the server cannot be built: exit status: 9\n");
 }
