@@ -11,7 +11,8 @@ fn dependencies(package: &str) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     let mut pending = vec![package];
     while let Some(name) = pending.pop() {
-        if !found.insert(name.to_owned()) {
+        // The lock file covers all targets. Only WebAssembly builds js-sys, which names tokio for Emscripten.
+        if name == "js-sys" || !found.insert(name.to_owned()) {
             continue;
         }
         let versions = locked.iter().filter(|entry| entry["name"].as_str() == Some(name));
