@@ -131,11 +131,11 @@ pub fn chaos(arguments: &Chaos) -> Result<bool, String> {
     } else {
         say(&report.brief().to_string());
     }
-    arguments.write(&options, &report)?;
-    arguments.output.write(&[(&report).into()])?;
+    // A run cannot be repeated, so a wrong path for one output must not cost its history.
+    let written = arguments.write(&options, &report).and(arguments.output.write(&[(&report).into()]));
     let good = report.verdict() == Verdict::Passed;
     match (good, &arguments.dir) {
-        (true, None) => {
+        (true, None) if written.is_ok() => {
             let removed = std::fs::remove_dir_all(&options.folder);
             removed.map_err(|error| format!("{}: {error}", options.folder.display()))?;
         }
@@ -144,6 +144,7 @@ pub fn chaos(arguments: &Chaos) -> Result<bool, String> {
             say(&format!("configurations, logs, data and {HISTORY} are in {}", options.folder.display()));
         }
     }
+    written?;
     no_verdict.map_or(Ok(good), Err)
 }
 

@@ -115,6 +115,18 @@ fn a_stale_read_is_found_and_drawn() {
 }
 
 #[test]
+fn an_output_that_cannot_be_written_costs_no_history() {
+    let folder = folder("wrong-output");
+    let target = folder.join("target.toml");
+    fs::write(&target, client(FILES_WITHOUT_CAS)).unwrap();
+    let output = chaos(&target, &folder).current_dir(&folder).args(["--history", "no/history.jsonl"]).output().unwrap();
+    assert_eq!(output.status.code(), Some(2), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stderr).starts_with("no/history.jsonl: "), "{output:?}");
+    assert!(folder.join("run/history.jsonl").exists(), "{output:?}");
+    fs::remove_dir_all(folder).unwrap();
+}
+
+#[test]
 fn a_lost_update_is_found_and_reported_to_programs() {
     let Some(folder) = follow_tutorial("STORE_BUG=racy", 1) else { return };
     let result: serde_json::Value = serde_json::from_slice(&fs::read(folder.join("result.json")).unwrap()).unwrap();
