@@ -23,7 +23,7 @@ import ssl
 import threading
 import time
 import uuid
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
@@ -185,10 +185,10 @@ class Client:
         """Removes a key."""
         self.txn(then=[delete(key)])
 
-    def txn(self, *, when: Sequence[Json] = (), then: Sequence[Json] = (), otherwise: Sequence[Json] = ()) -> Outcome:
+    def txn(self, *, when: Iterable[Json] = (), then: Iterable[Json] = (), otherwise: Iterable[Json] = ()) -> Outcome:
         """Atomically does the steps of `then` if all conditions of `when` hold, and else those of `otherwise`."""
-        is_write = any(step["op"] != "get" for step in [*then, *otherwise])
-        answer = self._ask("/txn", {"if": list(when), "then": list(then), "else": list(otherwise)}, is_write)
+        body = {"if": list(when), "then": list(then), "else": list(otherwise)}
+        answer = self._ask("/txn", body, any(step["op"] != "get" for step in body["then"] + body["else"]))
         return Outcome(answer["branch"] == "then", answer["results"])
 
     def scan(self, prefix: str = "") -> Iterator[tuple[str, str]]:

@@ -32,7 +32,7 @@ class Calls(unittest.TestCase):
         rows = {f"scan/{number:04}\udcff &+é": f"{number}\udcfe" * 1000 for number in range(600)}
         keys = list(rows)
         for first in range(0, len(keys), 100):
-            db.txn(then=[put(key, rows[key]) for key in keys[first : first + 100]])
+            db.txn(then=(put(key, rows[key]) for key in keys[first : first + 100]))
         db.put("scan0", "outside")
         self.assertEqual(list(db.scan("scan/")), list(rows.items()))
         self.assertEqual(getattr(db.get(keys[7]), "value", None), rows[keys[7]])
