@@ -186,6 +186,25 @@ fn a_series_follows_no_link_and_shares_no_folder_with_a_single_backup() {
 }
 
 #[test]
+fn a_run_that_stalls_before_its_first_look_prunes_nothing() {
+    needs_linux!();
+    let folder = Folder::new();
+    let s3 = Server::start();
+    let node = single(&folder, "");
+    let series = Series { s3: &s3, node: &node, root: "nightly" };
+    series.add(&["--keep", "1"]);
+    // A run asks for the id of the cluster before it looks at the series.
+    signal("-STOP", node.pid());
+    let slow = series.stopped_run();
+    signal("-CONT", node.pid());
+    series.add(&["--keep", "1"]);
+    signal("-CONT", slow.id());
+    let output = slow.wait_with_output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(series.summary(), "1 2 3");
+}
+
+#[test]
 fn runs_that_overlap_prune_nothing() {
     needs_linux!();
     let folder = Folder::new();

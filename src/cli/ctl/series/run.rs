@@ -120,7 +120,12 @@ impl Run {
             let is_held = |heartbeat| self.is_held(member, RUNNING, now.saturating_sub(heartbeat));
             member.sequence.is_some() && member.name != self.name && member.heartbeat.is_some_and(is_held)
         };
-        let has_other_run = has_met_removal || members.iter().any(is_running);
+        // A whole run may have passed before the first look of this one. A continuous backup has later folders of its own.
+        let has_begun_since = |member: &Member| {
+            self.follows.is_none() && member.name != self.name && member.sequence >= sequence_in(&self.name)
+        };
+        let has_other_run =
+            has_met_removal || members.iter().any(|member| is_running(member) || has_begun_since(member));
         Ok(Seen { members, has_other_run, now })
     }
 
