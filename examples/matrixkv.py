@@ -240,6 +240,8 @@ class Client:
             else http.client.HTTPConnection(address, timeout=timeout)
         )
         connection.connect()
+        if self._headers and not self._tls:
+            _expect_plain_http(connection)
         return connection
 
     def _attempts(self) -> Iterator[None]:
@@ -387,6 +389,20 @@ class Lock:
         # The TTL releases a lock whose deletion fails.
         with suppress(Refused, Unknown):
             self._client.txn(when=[self.held], then=[delete(self._key)])
+
+
+def _expect_plain_http(connection: http.client.HTTPConnection) -> None:
+    """Sends a request without the token, so that a forgotten `tls` does not reveal the token to the network."""
+    try:
+        connection.request("GET", "/version")
+        connection.getresponse().read()
+        # Some TLS servers explain the mistake in plain HTTP, and close. http.client would silently connect again.
+        if connection.sock is None:
+            raise ConnectionError("it has closed the connection")
+    except _BROKEN as error:
+        connection.close()
+        address = f"{connection.host}:{connection.port}"
+        raise ConnectionError(f"{address} serves no plain HTTP; pass `tls` if it speaks TLS: {error!r}") from error
 
 
 def _exchange(

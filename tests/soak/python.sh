@@ -19,6 +19,8 @@ ends() {
     [ "$status" -eq "$wanted" ] || { cat "$work/progress"; echo "seed $seed: $* ends with $status, not $wanted"; exit 1; }
 }
 
+PYTHONPATH=examples python3 tests/soak/clients/test_python_token.py
+
 mkdir "$work/wrong"
 cp examples/jobs.py "$work/wrong"
 sed 's/headers\["Client-Session"\] = .*/pass/' examples/matrixkv.py >"$work/wrong/matrixkv.py"
