@@ -1,5 +1,4 @@
-//! Facades for the items that release 28b82ad offered, which `tests/releases/28b82ad/items.rs` pins. The node itself
-//! calls none of them.
+//! Facades for the items that release 28b82ad offered. The node itself calls none of them.
 
 use std::sync::Arc;
 

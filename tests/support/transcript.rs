@@ -1,8 +1,8 @@
 //! Transcripts under `tests/releases/`: requests, each with the answer that a release gave.
 //!
 //! A request is a line, and its answer is the JSON in the next line, after `= `. A later build may add fields to an
-//! answer. A further line with `! ` replaces the answer, for a difference that the upgrade notes list. `#` begins a
-//! comment. A request may begin with these words:
+//! answer. Values that depend on timing or on the machine, and sentences for people, are removed from it by hand. `#`
+//! begins a comment. A request may begin with these words:
 //!
 //! - `wait`: it is repeated until it has its answer;
 //! - `status`: only the status counts, since the text is for people;
@@ -39,17 +39,15 @@ pub fn replay(path: &Path, mut ask: impl FnMut(&str) -> Value) {
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
-        let answers: Vec<_> =
-            ["= ", "! "].iter().flat_map(|mark| lines.next_if(|next| next.starts_with(mark))).collect();
-        recording.extend(answers.iter().map(|answer| format!("{answer}\n")));
+        let recorded = lines.next_if(|next| next.starts_with("= "));
         let (waits, request) = line.strip_prefix("wait ").map_or((false, line), |request| (true, request));
         if recorded_program().is_some() {
             sleep(if waits { SETTLING } else { Duration::ZERO });
             let answer = answer(request, &mut ask);
-            recording.extend(answers.is_empty().then(|| format!("= {answer}\n")));
+            recording += &recorded.map_or_else(|| format!("= {answer}\n"), |recorded| format!("{recorded}\n"));
             continue;
         }
-        let expected = answers.last().unwrap_or_else(|| panic!("{}: {line:?} has no answer", path.display()));
+        let expected = recorded.unwrap_or_else(|| panic!("{}: {line:?} has no answer", path.display()));
         let expected = serde_json::from_str(&expected[2..]).unwrap();
         let began = Instant::now();
         let mut found = answer(request, &mut ask);

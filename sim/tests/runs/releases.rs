@@ -1,20 +1,12 @@
-//! Today's simulator takes the commands, plans, profiles, targets and programs of each release. The files are in
-//! `tests/releases/` of the workspace.
+//! Today's simulator takes the commands, plans, profiles, targets and programs that the manual of the last release
+//! shows. The files are in `tests/releases/` of the workspace.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test runs programs in the real world")]
 
-#[path = "../../../tests/releases/28b82ad/checker.rs"]
-mod checker_28b82ad;
-#[path = "../../../tests/releases/abd7be7/checker.rs"]
-mod checker_abd7be7;
-#[path = "../../../tests/releases/bce6fbf1/checker.rs"]
-mod checker_bce6fbf1;
-#[path = "../../../tests/releases/c0d92ee7/checker.rs"]
-mod checker_c0d92ee7;
-#[path = "../../../tests/releases/819765a0/testing.rs"]
-mod testing_819765a0;
-#[path = "../../../tests/releases/bce6fbf1/testing.rs"]
-mod testing_bce6fbf1;
+#[path = "../../../tests/releases/39e3a0cc/checker.rs"]
+mod checker;
+#[path = "../../../tests/releases/39e3a0cc/testing.rs"]
+mod testing;
 #[path = "../../../tests/support/transcript.rs"]
 mod transcript;
 
@@ -33,73 +25,36 @@ use matrixkv_sim::{
 
 use crate::support::share;
 
-const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/releases");
+const RELEASE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/releases/39e3a0cc");
 
-/// The files in the folders of this name, of all releases.
-fn files(name: &str) -> Vec<PathBuf> {
-    let list = |folder: &Path| fs::read_dir(folder).into_iter().flatten().map(|entry| entry.unwrap().path());
-    let files: Vec<_> = list(Path::new(RELEASES)).flat_map(|release| list(&release.join(name))).collect();
-    assert!(!files.is_empty(), "no release has {name}");
+/// The files in one folder of the release.
+fn files(folder: &str) -> Vec<PathBuf> {
+    let files = Vec::from_iter(fs::read_dir(Path::new(RELEASE).join(folder)).unwrap().map(|file| file.unwrap().path()));
+    assert!(!files.is_empty(), "the release has no {folder}");
     files
 }
 
-/// Replays the release's `simulator.txt` and runs its program, in a copy of its folder.
-fn replay(release: &str, program: fn(&Path)) {
-    let original = Path::new(RELEASES).join(release);
-    let copy = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{release}-{}", std::process::id()));
-    assert!(Command::new("cp").arg("-R").args([&original, &copy]).status().unwrap().success());
+#[test]
+fn documented_commands_and_the_checkers_api_work() {
+    let copy = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("release-{}", std::process::id()));
+    assert!(Command::new("cp").args(["-R", RELEASE]).arg(&copy).status().unwrap().success());
     let simulator = transcript::recorded_program().unwrap_or(env!("CARGO_BIN_EXE_matrixkv-sim").into());
-    transcript::replay(&original.join("simulator.txt"), |request| match request.split_once(' ') {
+    transcript::replay(&Path::new(RELEASE).join("simulator.txt"), |request| match request.split_once(' ') {
         Some(("matrixkv-sim", arguments)) => transcript::run(Command::new(&simulator).current_dir(&copy), arguments),
         Some(("file", name)) => serde_json::json!({ "body": transcript::body(&fs::read(copy.join(name)).unwrap()) }),
         _ => panic!("{request:?} is no request"),
     });
-    program(&copy);
+    checker::main(&copy.join("histories"));
     fs::remove_dir_all(copy).unwrap();
 }
 
 #[test]
-fn commands_and_a_program_of_abd7be7_work() {
-    replay("abd7be7", checker_abd7be7::main);
+fn documented_tests_of_a_program_work() {
+    testing::main();
 }
 
 #[test]
-fn commands_and_a_program_of_28b82ad_work() {
-    replay("28b82ad", checker_28b82ad::main);
-}
-
-#[test]
-fn commands_and_a_program_of_c0d92ee7_work() {
-    replay("c0d92ee7", checker_c0d92ee7::main);
-}
-
-#[test]
-fn commands_and_a_program_of_bce6fbf1_work() {
-    replay("bce6fbf1", checker_bce6fbf1::main);
-}
-
-#[test]
-fn a_test_of_a_program_of_bce6fbf1_works() {
-    testing_bce6fbf1::main();
-}
-
-#[test]
-fn commands_and_a_test_of_a_program_of_819765a0_work() {
-    replay("819765a0", |_| testing_819765a0::main());
-}
-
-#[test]
-fn commands_of_2002c912_work() {
-    replay("2002c912", |_| ());
-}
-
-#[test]
-fn commands_of_2b8eb62b_work() {
-    replay("2b8eb62b", |_| ());
-}
-
-#[test]
-fn every_fault_profile_and_target_of_a_release_is_read() {
+fn every_fault_profile_and_target_of_the_release_is_read() {
     for path in files("vocabulary") {
         PlanFile::read(&path).unwrap();
     }
@@ -117,9 +72,8 @@ fn plan_aimed_at(probe: &str) -> Result<PlanFile, String> {
 }
 
 #[test]
-fn a_plan_may_name_each_probe_of_a_release() {
-    let lists = fs::read_dir(RELEASES).unwrap().map(|release| release.unwrap().path().join("probes.txt"));
-    let names = String::from_iter(lists.filter(|list| list.exists()).map(|list| fs::read_to_string(list).unwrap()));
+fn a_plan_may_name_each_probe_of_the_release() {
+    let names = fs::read_to_string(Path::new(RELEASE).join("probes.txt")).unwrap();
     assert!(!names.is_empty());
     let refused = Vec::from_iter(names.lines().filter(|name| !name.starts_with('#') && plan_aimed_at(name).is_err()));
     assert!(refused.is_empty(), "add these probes to RETIRED in sim/src/fault/at_probe.rs: {refused:#?}");
@@ -136,7 +90,7 @@ fn a_plan_with_a_retired_probe_passes() {
 
 #[test]
 #[ignore = "long: run by `.ci/run`"]
-fn plans_of_each_release_pass() {
+fn plans_of_the_release_pass() {
     share(files("plans"), |path| {
         let PlanFile { knobs, plan, .. } = PlanFile::read(&path).unwrap();
         let report = run(Options::of_plan(knobs, plan));

@@ -1,23 +1,11 @@
-//! Today's build serves the requests, commands, configurations and programs of each release, and opens its data. The
-//! files are in `tests/releases/`.
+//! Today's build serves the requests, commands, configurations and programs that the manual of the last release shows,
+//! and opens the data of every release. The files are in `tests/releases/`.
 
-#[path = "../../releases/28b82ad/client.rs"]
-mod client_28b82ad;
-#[path = "../../releases/2b8eb62b/client.rs"]
-mod client_2b8eb62b;
-#[path = "../../releases/819765a0/client.rs"]
-mod client_819765a0;
-#[path = "../../releases/abd7be7/client.rs"]
-mod client_abd7be7;
-#[path = "../../releases/bce6fbf1/client.rs"]
-mod client_bce6fbf1;
-#[path = "../../releases/c0d92ee7/client.rs"]
-mod client_c0d92ee7;
-#[path = "../../releases/28b82ad/items.rs"]
-mod items_28b82ad;
+#[path = "../../releases/39e3a0cc/client.rs"]
+mod client;
 mod session;
-#[path = "../../releases/c0d92ee7/tokens.rs"]
-mod tokens_c0d92ee7;
+#[path = "../../releases/39e3a0cc/tokens.rs"]
+mod tokens;
 #[path = "../../support/transcript.rs"]
 mod transcript;
 
@@ -40,6 +28,8 @@ use crate::{
     watch_http::bearer,
 };
 
+const RELEASE: &str = "39e3a0cc";
+
 fn file(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/releases").join(name)
 }
@@ -47,6 +37,10 @@ fn file(name: &str) -> PathBuf {
 /// What runs in place of this build: a release that is recorded, or `REPLAY_WITH`, whose answers are compared.
 fn other_program() -> Option<String> {
     transcript::recorded_program().or(env::var("REPLAY_WITH").ok())
+}
+
+fn program() -> String {
+    other_program().unwrap_or(env!("CARGO_BIN_EXE_matrixkv").into())
 }
 
 fn start(mut plan: Plan) -> Node {
@@ -57,10 +51,10 @@ fn start(mut plan: Plan) -> Node {
     plan.start()
 }
 
-/// The first node of a release's compose file, with an address and a folder of its own. It still binds `0.0.0.0`.
-fn first_node(release: &str, folder: &Folder) -> Plan {
+/// The first node of the release's tutorial, with an address and a data directory of its own. It still binds `0.0.0.0`.
+fn first_node(folder: &Folder) -> Plan {
     let plan = Plan::new(&folder.0, &next_host(), "", "");
-    let config = fs::read_to_string(file(release).join("configurations/node0.toml")).unwrap();
+    let config = fs::read_to_string(file(RELEASE).join("configurations/node0.toml")).unwrap();
     let config = config
         .replace("node0:", &format!("{}:", plan.host))
         .replace("/data/matrixkv", plan.data().to_str().unwrap())
@@ -68,82 +62,78 @@ fn first_node(release: &str, folder: &Folder) -> Plan {
     Plan { config: format!("capacity = \"1GB\"\n{config}"), ..plan }
 }
 
-/// Replays the release's `server.txt` in a copy of its folder, and returns the node.
-fn serve(release: &str, folder: &Folder) -> Node {
-    let plan = first_node(release, folder);
-    let mut nodes = [start(Plan { config: plan.config.replace("0.0.0.0", &plan.host), ..plan })];
-    assert!(Command::new("cp").arg("-R").arg(file(release)).arg(&folder.0).status().unwrap().success());
+/// Replays a transcript of the release's folder `server` on a new node, and returns that node. Commands run in a copy
+/// of the release's files.
+fn serve(transcript: &str, folder: &Folder) -> Node {
+    let plan = first_node(folder);
+    let config = format!("etcd.addr = \"0.0.0.0:2479\"\n{}", plan.config).replace("0.0.0.0", &plan.host);
+    let mut nodes = [start(Plan { config, ..plan })];
+    assert!(Command::new("cp").arg("-R").arg(file(RELEASE)).arg(&folder.0).status().unwrap().success());
     nodes[0].wait_until_ready();
-    replay(&file(release).join("server.txt"), &nodes, &folder.0.join(release));
+    replay(&file(RELEASE).join("server").join(transcript), &nodes, &folder.0.join(RELEASE));
     let [node] = nodes;
     node
 }
 
 #[test]
-fn requests_commands_and_a_program_of_abd7be7_work() {
+fn documented_reads_writes_and_watches_work() {
+    let folder = Folder::new();
+    let node = serve("keys.txt", &folder);
+    tokens::main(&node.plan.address(), &program());
+}
+
+#[test]
+fn documented_transactions_and_locks_work() {
     needs_linux!();
-    let folder = Folder::new();
-    let node = serve("abd7be7", &folder);
-    runtime().block_on(client_abd7be7::main(&node.plan.address(), &node.plan.folder.join("cube.toml")));
+    serve("transactions.txt", &Folder::new());
 }
 
 #[test]
-fn requests_commands_and_a_program_of_28b82ad_work() {
-    let folder = Folder::new();
-    let node = serve("28b82ad", &folder);
-    runtime().block_on(client_28b82ad::main(&format!("token-of-root@{}", node.plan.address())));
+fn documented_redis_commands_work() {
+    serve("redis.txt", &Folder::new());
 }
 
 #[test]
-fn requests_commands_and_programs_of_c0d92ee7_work() {
-    let folder = Folder::new();
-    let node = serve("c0d92ee7", &folder);
-    let address = node.plan.address();
-    tokens_c0d92ee7::main(&address, env!("CARGO_BIN_EXE_matrixkv"));
-    // A watch that misses an event would wait for ever.
-    runtime().block_on(async { tokio::time::timeout(PATIENCE, client_c0d92ee7::main(&address)).await.unwrap() });
-}
-
-#[test]
-fn requests_commands_and_a_program_of_bce6fbf1_work() {
-    let folder = Folder::new();
-    let node = serve("bce6fbf1", &folder);
-    runtime().block_on(client_bce6fbf1::main(&node.plan.address()));
-}
-
-#[test]
-fn requests_commands_and_a_program_of_819765a0_work() {
+fn documented_etcd_calls_work() {
     needs_linux!();
+    serve("etcd.txt", &Folder::new());
+}
+
+#[test]
+fn documented_backups_work() {
+    serve("backups.txt", &Folder::new());
+}
+
+#[test]
+fn documented_administration_works() {
+    serve("administration.txt", &Folder::new());
+}
+
+#[test]
+fn documented_users_and_a_program_with_a_token_work() {
     let folder = Folder::new();
-    let node = serve("819765a0", &folder);
+    let node = serve("users.txt", &folder);
     let address = format!("token-of-root@{}", node.plan.address());
-    // A waiter that misses a release would wait for ever.
-    runtime().block_on(async { tokio::time::timeout(PATIENCE, client_819765a0::main(&address)).await.unwrap() });
+    // A watch that misses an event would wait for ever.
+    runtime().block_on(async { tokio::time::timeout(PATIENCE, client::main(&address)).await.unwrap() });
 }
 
 #[test]
-fn requests_and_commands_of_2002c912_work() {
-    serve("2002c912", &Folder::new());
+fn documented_configuration_api_works() {
+    client::configuration(&file(RELEASE).join("configurations"));
 }
 
 #[test]
-fn requests_commands_and_a_program_of_2b8eb62b_work() {
-    let folder = Folder::new();
-    let node = serve("2b8eb62b", &folder);
-    runtime().block_on(client_2b8eb62b::main(&format!("token-of-root@{}", node.plan.address())));
-}
-
-#[test]
-fn a_configuration_of_abd7be7_binds_all_interfaces_without_a_security_section() {
+fn documented_configuration_binds_all_interfaces() {
     needs_linux!();
     let folder = Folder::new();
-    let mut plan = first_node("abd7be7", &folder);
+    let mut plan = first_node(&folder);
     // The nodes of other tests have the usual ports, each on its own address.
-    for port in [8081, 8082, 8083, 8084, 8085] {
+    for port in [6379, 8081, 8082, 8083, 8084, 8085] {
         let free = free_port();
         plan.config = plan.config.replace(&format!(":{port}\""), &format!(":{free}\""));
     }
-    let mut node = plan.start();
+    let mut node = start(plan);
     node.wait_until_ready();
     assert!(node.writes("k", "v") && node.reads("k", "v"));
 }
@@ -329,4 +319,26 @@ fn a_killed_cluster_of_version_16_opens_whole_with_its_keyspaces() {
 fn a_chain_of_backups_of_version_16_is_restored_whole_with_its_keyspaces() {
     needs_linux!();
     restore_backup("version16", |host| format!("etcd.addr = \"{host}:2479\""));
+}
+
+#[test]
+fn a_killed_cluster_of_version_17_opens_whole_with_its_keyspaces() {
+    needs_linux!();
+    open_killed_cluster("version17");
+}
+
+#[test]
+fn a_chain_of_backups_of_version_17_is_restored_whole_with_its_keyspaces() {
+    needs_linux!();
+    restore_backup("version17", |host| format!("etcd.addr = \"{host}:2479\"\nredis.addr = \"{host}:6379\""));
+}
+
+#[test]
+fn a_continuous_backup_of_version_17_is_restored_at_two_moments() {
+    let folder = Folder::new();
+    unpack("version17/backup.tar.gz", &folder);
+    let host = next_host();
+    let mut node = start(Plan::member(&folder.0, &host, "", &format!("etcd.addr = \"{host}:2479\"")));
+    node.wait_until_ready();
+    replay(&file("version17/points.txt"), &[node], &folder.0);
 }

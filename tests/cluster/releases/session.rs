@@ -23,7 +23,7 @@ use serde_json::{Map, Value, json};
 use tokio::runtime::{Builder, Runtime};
 
 use super::{
-    other_program,
+    program,
     transcript::{self, body},
 };
 use crate::{
@@ -109,14 +109,15 @@ impl Session<'_> {
 
     /// Sends the request again after 503, which says that it did not happen.
     fn exchange(&mut self, request: &str) -> Response<Bytes> {
-        let Parts { target, headers, body } = Parts::of(request);
+        let Parts { target, mut headers, body } = Parts::of(request);
         let (method, path) = target.split_once(' ').unwrap();
         let address = self.next_node().plan.address();
+        let host = headers.extract_if(.., |(name, _)| *name == "host").next().map_or(&*address, |(_, host)| host);
         let mut answer = Response::default();
         within(request, || {
             answer = self.runtime.block_on(async {
                 let env = RealEnv::new();
-                let mut connection = Connection::open(&env, &address).await.unwrap();
+                let mut connection = Connection::open(&env, &address).await.unwrap().with_host(host.into());
                 connection.exchange(method, path, &headers, &body).await.unwrap()
             });
             answer.status() != 503
@@ -153,7 +154,7 @@ impl Session<'_> {
     }
 
     fn run(&self, arguments: &str) -> Value {
-        let mut command = Command::new(other_program().unwrap_or(env!("CARGO_BIN_EXE_matrixkv").into()));
+        let mut command = Command::new(program());
         command.current_dir(self.folder).env("MATRIXKV_NODES", self.nodes[0].plan.address());
         transcript::run(&mut command, arguments)
     }
