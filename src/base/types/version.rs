@@ -135,8 +135,11 @@ impl ClusterVersion {
     /// Continuous backups: `wire::CutStep::Revisions` and the steps behind it, and `wire::ProphetRequest::NotePoint`.
     pub const POINTS: ClusterVersion = ClusterVersion(17);
 
+    /// All rows and messages that release 0.2.0 adds.
+    pub const SAFE_DEFAULTS: ClusterVersion = ClusterVersion(18);
+
     /// The newest version that this build knows.
-    pub const BUILD: ClusterVersion = ClusterVersion::REMNANTS;
+    pub const BUILD: ClusterVersion = ClusterVersion::SAFE_DEFAULTS;
 }
 
 impl Default for ClusterVersion {
