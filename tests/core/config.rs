@@ -38,11 +38,14 @@ const OTHER_VALUES: &[(&str, &str)] = &[
     ("etcd.lease-checkpoints", "true"),
     ("etcd.reported-version", r#""3.6.0""#),
     ("monitor.addr", r#""127.0.0.1:9464""#),
+    ("security.secret-path", r#""cluster.secret""#),
     ("security.ca-path", r#""b.pem""#),
     ("security.cert-path", r#""b.pem""#),
     ("security.key-path", r#""b.pem""#),
     ("security.client-cert-auth", "false"),
     ("security.token-auth", "false"),
+    ("security.trusted-networks", r#"["10.0.0.0/8", "fd00::1"]"#),
+    ("security.host-names", r#"["kv.example.com"]"#),
     ("security.insecure", "true"),
     ("raft.tick-interval", r#""50ms""#),
     ("raft.heartbeat-ticks", "1"),
@@ -155,7 +158,7 @@ fn every_key_changes_the_configuration_and_is_warned_about_only_where_it_does_no
     let paths: Vec<_> = OTHER_VALUES.iter().map(|(path, _)| *path).collect();
     assert_eq!(paths, KEYS.iter().map(|key| key.path).collect::<Vec<_>>());
     for (path, value) in OTHER_VALUES {
-        let is_certificate = path.starts_with("security.") && path.ends_with("-path");
+        let is_certificate = path.starts_with("security.") && path.ends_with("-path") && !path.contains("secret");
         let (text, before) = match is_certificate {
             true => (certificates(path, value), accepted(&certificates("", ""))),
             false => (format!("{path} = {value}"), Config::default()),
@@ -226,18 +229,36 @@ fn heartbeats_are_lowered_to_a_fifth_of_the_shorter_down_time() {
 }
 
 #[test]
-fn an_ignored_key_is_named_in_a_warning() {
-    let mut warnings = warned("colour = 1\n[raft]\ntick-intervall = \"1s\"\n[raft.more]\nx = 1\n");
-    warnings.sort();
+fn every_unknown_key_is_named_in_an_error() {
+    let error = read("colour = 1\n[raft]\ntick-intervall = \"1s\"\n[raft.more]\nx = 1\n").unwrap_err().to_string();
+    let mut lines = Vec::from_iter(error.lines());
+    lines.sort();
     assert_eq!(
-        warnings,
+        lines,
         [
-            "cube.toml: colour: unknown key, ignored (`matrixkv config default` lists all keys)",
-            "cube.toml: raft.more: unknown key, ignored (`matrixkv config default` lists all keys)",
-            "cube.toml: raft.tick-intervall: unknown key, ignored (`matrixkv config default` lists all keys); did you \
-             mean raft.tick-interval?",
+            "cube.toml: colour: unknown key; `matrixkv config default` lists all keys",
+            "cube.toml: raft.more: unknown key; `matrixkv config default` lists all keys",
+            "cube.toml: raft.tick-intervall: unknown key; did you mean raft.tick-interval?",
         ]
     );
+}
+
+#[test]
+fn security_keys_that_do_not_fit_are_refused() {
+    for (text, part) in [
+        ("security.trusted-networks = [\"10.0.0.0/33\"]", "IP networks"),
+        ("security.trusted-networks = [\"10.0/8\"]", "IP networks"),
+        ("security.trusted-networks = \"10.0.0.0/8\"", "a list"),
+        ("security.host-names = [\"kv.example.com:443\"]", "without a scheme, a port"),
+        ("security.secret-path = \"s\"\nsecurity.ca-path = \"ca.crt\"", "issues its own certificate"),
+    ] {
+        let error = read(text).unwrap_err().to_string();
+        assert!(error.contains(part), "{text}: {error}");
+    }
+}
+
+#[test]
+fn an_ignored_key_is_named_in_a_warning() {
     assert_eq!(
         warned("prophet.external-etcd = [\"http://a:1\"]"),
         ["cube.toml: prophet.external-etcd: ignored, because prophet.prophet-node is true"]
@@ -255,12 +276,12 @@ fn a_misspelt_or_misplaced_key_is_named_with_the_right_one() {
         ("data-dir = \"d\"", "dir-data"),
         ("prophet.dir-data = \"d\"", "dir-data"),
         ("limits.memroy-max = 1", "limits.memory-max"),
+        ("[secruity]\nca-path = \"ca.crt\"", "security"),
+        ("security.ca_path = \"ca.crt\"", "security.ca-path"),
         ("[limit]\nmemory-max = 1", "limits"),
     ] {
-        let warnings = read(text).unwrap().1;
-        assert!(warnings[0].is_mistake() && warnings[0].to_string().ends_with(&format!("mean {meant}?")), "{text}");
+        assert!(read(text).unwrap_err().to_string().ends_with(&format!("mean {meant}?")), "{text}");
     }
-    assert!(!read("colour = 1").unwrap().1[0].is_mistake());
     let error = Config::parse("prophet.prophet_node = true", "cube.toml").unwrap_err().to_string();
     assert!(error.ends_with("did you mean prophet.prophet-node?"), "{error}");
 }
@@ -408,8 +429,7 @@ fn the_configurations_of_each_release_are_read_and_no_key_is_unknown() {
         list(project("tests/releases")).flat_map(|release| list(release.join("configurations"))).collect();
     assert!(files.len() >= 8, "{files:?}");
     for path in files {
-        let (_, warnings) = Config::load(&path).unwrap_or_else(|error| panic!("{error}"));
-        let is_unknown = |warning: &&Warning| matches!(warning, Warning::UnknownKey { .. });
-        assert_eq!(warnings.iter().find(is_unknown), None, "{}", path.display());
+        let sources = matrixkv::config::Sources { file: Some(path), ..Default::default() };
+        sources.load().unwrap_or_else(|error| panic!("{error}"));
     }
 }

@@ -117,6 +117,11 @@ fn a_mistake_is_named_with_its_variable() {
         (&["HOST=a", "REDIS_ADVERTISE_ADDR=[::]:1"], "an address that others can dial"),
         (&["HOST=c", "PEERS=a,b", "PROPHET_PROPHET_NODE=true"], "peers does not name this host"),
         (&["DATA=a", "DIR_DATA=b"], "set only one"),
+        (&["HOST=a", "SECURITY_CA_FILE=a"], "unknown variable; did you mean MATRIXKV_SECURITY_CA_PATH?"),
+        (&["HOST=a", "SECRUITY_KEY_PATH=a"], "did you mean MATRIXKV_SECURITY_KEY_PATH?"),
+        (&["HOST=a", "CERT_PATH=a"], "did you mean MATRIXKV_SECURITY_CERT_PATH?"),
+        (&["HOST=a", "SECRET_FILE=a"], "unknown variable; did you mean MATRIXKV_SEC"),
+        (&["HOST=a", "SECRET="], "a file's path"),
         (&["LIMITS_MEMORY_MAX=1GB"], "there is no such file"),
     ] {
         let error = sources(given).load().unwrap_err().to_string();
@@ -124,6 +129,7 @@ fn a_mistake_is_named_with_its_variable() {
     }
     for (given, part) in [
         ("MEMORY_MAX=1GB", "did you mean MATRIXKV_LIMITS_MEMORY_MAX?"),
+        ("PATH=/opt/matrixkv", "unknown variable, ignored"),
         ("PEER=a", "did you mean MATRIXKV_PEERS?"),
         ("PEERS=a.example,b.example", "did you mean \"a.example\"?"),
         ("LABELS=zone=", "has no value"),

@@ -15,7 +15,12 @@ pub(super) fn build(settings: &Settings) -> Config {
     config.http_address.clone_from(&settings.http_address);
     config.cluster_keys = config.cluster.paths().filter(|path| settings.is_given(path)).collect();
 
-    let Config { raft, prophet, limits, .. } = &mut config;
+    let Config { security, raft, prophet, limits, .. } = &mut config;
+    security.is_client_cert_auth_given = settings.is_given("security.client-cert-auth");
+    if !security.is_client_cert_auth_given {
+        security.client_cert_auth = true;
+    }
+
     // A batch is one proposal, so it may not be longer.
     raft.batch_bytes_max = raft.batch_bytes_max.min(raft.max_entry_bytes);
 

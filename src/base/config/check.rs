@@ -2,7 +2,7 @@
 
 use super::error::{ConfigError, Warning};
 use super::keys::{ClusterSettings, Config};
-use super::units::{MB, bare_address, format_size, is_loopback, is_wildcard, split_address};
+use super::units::{MB, bare_address, format_size, is_wildcard, split_address};
 use crate::text::lookalike;
 
 /// Bytes of a frame beside an entry or a chunk: epochs, headers, other messages.
@@ -31,7 +31,7 @@ impl Config {
             check_split_keys,
             check_prophet,
             check_services,
-            check_security,
+            |config: &Config| config.security.check(),
             check_etcd_version,
         ];
         match checks.iter().find_map(|check| check(self).err()) {
@@ -58,6 +58,9 @@ impl Config {
         }
         if self.etcd_advertise_addr.is_some() && self.etcd_addr.is_none() {
             warnings.push(ignored("etcd.advertise-addr", "etcd.addr is not set"));
+        }
+        if !self.security.trusted_networks.is_empty() && (self.security.has_tls() || self.security.insecure) {
+            warnings.push(ignored("security.trusted-networks", "a node with TLS or insecure admits every address"));
         }
         let host = self.host.as_deref().unwrap_or_default();
         let is_alike = |peer: &&String| peer.starts_with(&format!("{host}.")) || host.starts_with(&format!("{peer}."));
@@ -98,31 +101,6 @@ impl Config {
         services
     }
 
-    /// The risk of ports that other machines reach, if there are any without protection. `http_address` is that of
-    /// `--addr`.
-    pub fn exposure(&self, http_address: &str) -> Option<String> {
-        let security = &self.security;
-        let has_tls = security.ca_path.is_some();
-        if has_tls && (security.client_cert_auth || security.token_auth) {
-            return None;
-        }
-        // With certificates the ports between nodes are closed.
-        let is_for_clients = |key: &str| ["redis.addr", "etcd.addr", "prophet.embed-etcd.client-urls"].contains(&key);
-        // The port for monitoring shows no data, and takes no token.
-        let bound = self.bound_addresses().into_iter().filter(|(key, _)| *key != "monitor.addr");
-        let bound = bound.filter(|(key, _)| !has_tls || is_for_clients(key)).chain([("--addr", http_address)]);
-        let open = bound.filter(|(_, address)| !is_loopback(bare_address(address))).map(|(key, _)| key);
-        let ports = open.collect::<Vec<_>>().join(", ");
-        let what = "can read and write all data, or overhear the tokens of users";
-        (!ports.is_empty()).then(|| format!("anyone who reaches its ports ({ports}) {what}"))
-    }
-
-    /// Whether the node runs in protected mode: other machines reach a port, and the file has neither certificates nor
-    /// `insecure = true`.
-    pub fn is_protected(&self, http_address: &str) -> bool {
-        self.security.ca_path.is_none() && !self.security.insecure && self.exposure(http_address).is_some()
-    }
-
     /// Whether the node has no peers, and a host at which no other machine can join it.
     pub fn is_alone(&self) -> bool {
         self.peers.is_empty() && self.host.as_deref() == Some("127.0.0.1")
@@ -140,6 +118,12 @@ impl Config {
     /// `host:port` of each port that the file has this node bind, with its key.
     pub fn bound_addresses(&self) -> Vec<(&'static str, &str)> {
         self.services().into_iter().map(|service| (service.bind_key, bare_address(service.bind))).collect()
+    }
+
+    /// The host of each address that this node binds or advertises.
+    pub(super) fn service_hosts(&self) -> impl Iterator<Item = &str> {
+        let addresses = self.services().into_iter().flat_map(|service| [service.bind, service.advertise]);
+        addresses.filter_map(|address| Some(split_address(bare_address(address))?.0))
     }
 
     fn prophet_services(&self) -> [Service<'_>; 3] {
@@ -300,24 +284,6 @@ fn check_services(config: &Config) -> Result<(), Fault> {
     Ok(())
 }
 
-/// Half of the files would leave the ports open.
-fn check_security(config: &Config) -> Result<(), Fault> {
-    let security = &config.security;
-    let files = [
-        ("security.ca-path", &security.ca_path),
-        ("security.cert-path", &security.cert_path),
-        ("security.key-path", &security.key_path),
-    ];
-    let given = files.iter().find(|(_, path)| path.is_some());
-    let missing = files.iter().find(|(_, path)| path.is_none());
-    match (given, missing) {
-        (Some((given, _)), Some((missing, _))) => {
-            Err((missing, "not given".to_owned(), format!("a file's path, because {given} has one")))
-        }
-        _ => Ok(()),
-    }
-}
-
 fn check_dialable(service: &Service<'_>) -> Result<(), Fault> {
     match split_address(bare_address(service.advertise)) {
         Some((host, _)) if is_wildcard(host) => {
@@ -348,7 +314,7 @@ fn collide(left: &str, right: &str) -> bool {
     left.1 == right.1 && (left.0 == right.0 || is_wildcard(left.0) || is_wildcard(right.0))
 }
 
-fn quoted(text: &str) -> String {
+pub(super) fn quoted(text: &str) -> String {
     toml::Value::from(text).to_string()
 }
 

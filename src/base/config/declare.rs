@@ -3,6 +3,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use ipnet::IpNet;
+
 use super::kind::Setting;
 
 /// Declares structs whose fields are keys, as `field: Type = "path", Fallback, Kind;`. The doc text of a key is its
@@ -98,5 +100,5 @@ macro_rules! from_setting {
 
 from_setting! {
     Text => String, Text => PathBuf, List => Vec<String>, Pairs => Vec<(String, String)>,
-    Flag => bool, Duration => Duration, Number => u64, Number => usize, Ratio => f64
+    Networks => Vec<IpNet>, Flag => bool, Duration => Duration, Number => u64, Number => usize, Ratio => f64
 }

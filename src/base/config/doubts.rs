@@ -1,5 +1,4 @@
-//! Forms in a file that are valid, but likely not what was meant. A node starts with them and warns, and `config check`
-//! fails.
+//! Guesses at what a file was meant to say, for errors and warnings.
 
 use std::path::Path;
 

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::{default_toml::how_to_get_one, doubts::likely_meant};
-use crate::text::lookalike;
+use crate::text::{lookalike, printable};
 
 /// The reason why a configuration is refused. The node has opened nothing yet.
 #[derive(Debug, thiserror::Error)]
@@ -30,6 +30,22 @@ pub enum ConfigError {
         /// The parser's message, with the position.
         message: String,
     },
+    /// The file has keys or sections that do not exist.
+    #[error("{}", unknown_keys(file, keys))]
+    UnknownKeys {
+        /// The file.
+        file: String,
+        /// Each key with its section.
+        keys: Vec<String>,
+    },
+    /// A variable sets no key, but seems to be meant for the section `[security]`.
+    #[error("the environment: {name}: unknown variable; did you mean {meant}?")]
+    UnknownVariable {
+        /// Its name.
+        name: String,
+        /// The most similar variable of that section.
+        meant: String,
+    },
     /// The value is not valid for its key.
     #[error("{file}: {key} = {value}: expected {valid}")]
     Value {
@@ -44,16 +60,21 @@ pub enum ConfigError {
     },
 }
 
+/// A line for each key, with the known key that was probably meant.
+fn unknown_keys(file: &str, keys: &[String]) -> String {
+    let line = |key: &String| {
+        let hint = match likely_meant(key) {
+            Some(meant) => format!("did you mean {meant}?"),
+            None => "`matrixkv config default` lists all keys".into(),
+        };
+        format!("{file}: {}: unknown key; {hint}", printable(key))
+    };
+    Vec::from_iter(keys.iter().map(line)).join("\n")
+}
+
 /// Something in a file without effect, or with one that may not be meant. The node starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Warning {
-    /// There is no such key.
-    UnknownKey {
-        /// The file.
-        file: String,
-        /// The key with its section.
-        key: String,
-    },
     /// The key has no effect because of another one.
     Ignored {
         /// The file.
@@ -91,12 +112,11 @@ impl Warning {
     /// Whether the file likely says something else than was meant, so that `config check` fails.
     pub fn is_mistake(&self) -> bool {
         matches!(self, Self::Ambiguous { .. })
-            || matches!(self, Self::UnknownKey { key, .. } if likely_meant(key).is_some())
     }
 }
 
 impl ConfigError {
-    /// This error with the mistakes among `warnings`, since a misspelt key may be its cause.
+    /// This error with the mistakes among `warnings`, since a misspelt variable may be its cause.
     pub(super) fn with_mistakes(mut self, warnings: &[Warning]) -> ConfigError {
         if let Self::Value { valid, .. } = &mut self {
             valid.extend(warnings.iter().filter(|warning| warning.is_mistake()).map(|warning| format!("\n{warning}")));
@@ -132,10 +152,6 @@ impl fmt::Display for Overruled {
 impl fmt::Display for Warning {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::UnknownKey { file, key } => {
-                let meant = likely_meant(key).map_or_else(String::new, |meant| format!("; did you mean {meant}?"));
-                write!(f, "{file}: {key}: unknown key, ignored (`matrixkv config default` lists all keys){meant}")
-            }
             Self::Ambiguous { file, key, why } | Self::Overridden { file, key, why } => {
                 write!(f, "{file}: {key}: {why}")
             }

@@ -5,6 +5,8 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use ipnet::IpNet;
+
 use super::declare::{Values, configuration, field};
 use super::kind::Kind;
 use super::units::{GB, KB, MB, TB, bare_address};
@@ -162,21 +164,35 @@ configuration! {
 
     /// Section `[security]`.
     struct SecurityConfig {
-        /// certificate of the authority that has signed those of all nodes and clients, in PEM; with the next two keys
-        /// every port speaks TLS. `matrixkv cert` makes the files, and new ones are taken into use without a restart
-        ca_path: Option<PathBuf> = "security.ca-path", Found("none, and connections are not encrypted"), File;
+        /// the file from `matrixkv secret`, the same on all nodes; it gives every port TLS, and the cluster its first
+        /// administrator. Prefer the flag --secret, which a release without secrets refuses instead of ignoring it
+        secret_path: Option<PathBuf> = "security.secret-path", Found("none"), File;
+        /// instead of a secret: certificate of the authority that has signed those of all nodes and clients, in PEM;
+        /// with the next two keys every port speaks TLS. New files are loaded without a restart
+        ca_path: Option<PathBuf> = "security.ca-path", Found("none"), File;
         /// certificate of this node; it must name the host of each address at which others reach the node
         cert_path: Option<PathBuf> = "security.cert-path", Found("none"), File;
         /// private key of this certificate
         key_path: Option<PathBuf> = "security.key-path", Found("none"), File;
         /// clients need a certificate too; nodes always do
-        client_cert_auth: bool = "security.client-cert-auth", Value("true"), Flag;
+        client_cert_auth: bool = "security.client-cert-auth", Found("true, or false if the secret has a token"), Flag;
         /// once the cluster has users, requests need the token of one; false admits every client that reaches this
         /// node, for an administrator who has lost all tokens
         token_auth: bool = "security.token-auth", Value("true"), Flag;
-        /// lets every client that reaches an open port read and write; without it and without certificates a node takes
-        /// connections from loopback and private addresses only
+        /// on a node without TLS: the networks, such as "10.0.0.0/8", that may connect beside this machine. Every host
+        /// there can pose as a node, and so read and write all data
+        trusted_networks: Vec<IpNet> = "security.trusted-networks", Value("[]"), Networks;
+        /// further names at which clients reach this node, such as that of a proxy or a service. A node with a secret
+        /// puts them into its certificate, and a node without TLS and users accepts them in the header Host
+        host_names: Vec<String> = "security.host-names", Value("[]"), Names;
+        /// on a node without TLS: every address may connect, and read and write all data
         insecure: bool = "security.insecure", Value("false"), Flag;
+    }
+    derived {
+        /// Whether a source has set `client-cert-auth`, so that the secret does not decide it.
+        is_client_cert_auth_given: bool;
+        /// SHA-256 of the token in the secret. See [`SecurityConfig::set_first_admin`].
+        first_admin: Option<[u8; 32]>;
     }
 
     /// Section `[raft]`.

@@ -3,8 +3,10 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::net::IpAddr;
 use std::time::Duration;
 
+use ipnet::IpNet;
 use toml::Value;
 
 use super::units::{
@@ -33,6 +35,8 @@ pub enum Kind {
     Name,
     /// A list of different names.
     Names,
+    /// A list of IP networks or addresses.
+    Networks,
     /// A list of pairs of names.
     Labels,
     /// Keys in ascending order.
@@ -56,6 +60,7 @@ pub enum Kind {
 pub(super) enum Setting {
     Text(String),
     List(Vec<String>),
+    Networks(Vec<IpNet>),
     Pairs(Vec<(String, String)>),
     Flag(bool),
     Duration(Duration),
@@ -76,6 +81,7 @@ impl Kind {
             }
             Self::Name => text(value).filter(|it| is_name(it)).map(Setting::Text),
             Self::Names => texts(value).filter(|it| are_names(it)).map(Setting::List),
+            Self::Networks => texts(value)?.iter().map(|it| network(it)).collect::<Option<_>>().map(Setting::Networks),
             Self::Labels => labels(value).map(Setting::Pairs),
             Self::AscendingKeys => texts(value).filter(|it| ascend(it)).map(Setting::List),
             Self::OneOf(words) => text(value).filter(|it| words.contains(&it.as_str())).map(Setting::Text),
@@ -99,7 +105,7 @@ impl Kind {
         let value = match self {
             // Its brackets and quotes would become parts of the names.
             Self::Names | Self::Labels | Self::AscendingKeys if text.contains('"') => return None,
-            Self::Urls | Self::Names | Self::AscendingKeys => items.collect::<Vec<_>>().into(),
+            Self::Urls | Self::Names | Self::Networks | Self::AscendingKeys => items.collect::<Vec<_>>().into(),
             Self::Labels => {
                 let pairs = items.map(|item| item.split_once('=').map(|(name, value)| vec![name.trim(), value.trim()]));
                 // Kubernetes leaves the value empty where a machine has no zone.
@@ -116,7 +122,9 @@ impl Kind {
     pub(super) fn describe_text(self) -> String {
         match self {
             Self::Labels => "NAME=VALUE, several with commas, each name once".into(),
-            Self::Urls | Self::Names | Self::AscendingKeys => format!("{self}, with commas between them"),
+            Self::Urls | Self::Names | Self::Networks | Self::AscendingKeys => {
+                format!("{self}, with commas between them")
+            }
             Self::Duration(..) => format!("{self}, with its unit"),
             _ => self.to_string(),
         }
@@ -132,6 +140,9 @@ impl Kind {
         match setting {
             Setting::Text(text) => Value::from(text.as_str()).to_string(),
             Setting::List(list) => Value::from(list.clone()).to_string(),
+            Setting::Networks(networks) => {
+                Value::from(Vec::from_iter(networks.iter().map(IpNet::to_string))).to_string()
+            }
             Setting::Pairs(pairs) => {
                 let pairs = pairs.iter().map(|(name, value)| Value::from(vec![name.clone(), value.clone()]));
                 Value::Array(pairs.collect()).to_string()
@@ -157,6 +168,7 @@ impl fmt::Display for Kind {
             Self::File => write!(f, "a file's path"),
             Self::Name => write!(f, "a name of 1 to {NAME_BYTES_MAX} bytes"),
             Self::Names => write!(f, "a list of different names"),
+            Self::Networks => write!(f, "a list of IP networks such as \"10.0.0.0/8\", or of IP addresses"),
             Self::Labels => write!(f, "a list of pairs [\"name\", \"value\"], each name once"),
             Self::AscendingKeys => write!(f, "a list of non-empty keys, strictly ascending"),
             Self::OneOf(words) => write!(f, "\"{}\"", words.join("\" or \"")),
@@ -187,6 +199,11 @@ fn urls_with_commas(text: &str) -> Option<Vec<String>> {
         return Some(Vec::new());
     }
     text.split(',').map(|part| url(part.trim())).collect()
+}
+
+/// An address stands for the network that has only this address.
+fn network(text: &str) -> Option<IpNet> {
+    text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from)).ok()
 }
 
 fn is_name(text: &str) -> bool {

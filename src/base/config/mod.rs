@@ -9,7 +9,7 @@
 //!   [`default_toml()`] with it.
 //! - [`ClusterSettings`] belong to the cluster. A node's file only has the values with which it would found one.
 //! - Old words of existing files (container, resource, etcd) are known to this module alone.
-//! - An unknown key, or one without effect, is a [`Warning`]. A bad value is a [`ConfigError`].
+//! - An unknown key or a bad value is a [`ConfigError`]. A key without effect is a [`Warning`].
 
 mod build;
 mod check;
@@ -24,6 +24,7 @@ mod kind;
 mod memory;
 mod overrides;
 mod overruled;
+mod security;
 mod settings;
 mod sources;
 mod units;
@@ -76,9 +77,10 @@ impl Config {
 
     /// Puts the home folder in place of `~`, and warns about paths that only look as if they were expanded.
     fn expand_paths(&mut self, file: &str) -> Vec<Warning> {
-        let SecurityConfig { ca_path, cert_path, key_path, .. } = &mut self.security;
-        let keys = ["dir-data", "security.ca-path", "security.cert-path", "security.key-path"];
-        let paths = [Some(&mut self.dir_data), ca_path.as_mut(), cert_path.as_mut(), key_path.as_mut()];
+        let SecurityConfig { secret_path, ca_path, cert_path, key_path, .. } = &mut self.security;
+        let keys = ["dir-data", "security.secret-path", "security.ca-path", "security.cert-path", "security.key-path"];
+        let paths =
+            [Some(&mut self.dir_data), secret_path.as_mut(), ca_path.as_mut(), cert_path.as_mut(), key_path.as_mut()];
         let doubts = keys.into_iter().zip(paths).filter_map(|(key, path)| {
             let path = path?;
             *path = text::expand_home(path);

@@ -1,4 +1,5 @@
-//! Reads TOML by the list of keys. Unknown keys become warnings.
+//! Reads TOML by the list of keys. An unknown key is an error: it may be a misspelling of one that
+//! protects the node.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -48,8 +49,11 @@ impl Settings {
         let table = text
             .parse::<Table>()
             .map_err(|error| ConfigError::Syntax { file: file.to_owned(), message: toml_error(text, &error) })?;
-        let mut walk = Walk { file, settings: Self::default(), warnings: Vec::new() };
+        let mut walk = Walk { file, settings: Self::default(), warnings: Vec::new(), unknown: Vec::new() };
         walk.table("", &table)?;
+        if !walk.unknown.is_empty() {
+            return Err(ConfigError::UnknownKeys { file: file.to_owned(), keys: walk.unknown });
+        }
         Ok((walk.settings, walk.warnings))
     }
 
@@ -110,6 +114,7 @@ struct Walk<'a> {
     file: &'a str,
     settings: Settings,
     warnings: Vec<Warning>,
+    unknown: Vec<String>,
 }
 
 impl Walk<'_> {
@@ -129,7 +134,7 @@ impl Walk<'_> {
             Value::Table(table) if is_section(&path) => self.table(&path, table),
             _ if is_section(&path) => Err(self.refuse(&path, value, format!("a section, [{path}]"))),
             _ => {
-                self.warnings.push(Warning::UnknownKey { file: self.file.to_owned(), key: path });
+                self.unknown.push(path);
                 Ok(())
             }
         }

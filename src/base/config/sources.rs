@@ -10,7 +10,7 @@ use super::{
     kind::{Kind, Setting},
     overrides,
     settings::{Origin, Settings},
-    variables::{self, DATA, IN_IMAGE},
+    variables::{self, IN_IMAGE, SHORT_NAMES},
 };
 
 /// The file of a node that is given none, and the further one of the image.
@@ -84,17 +84,24 @@ impl Sources {
     }
 
     fn apply(&self, settings: &mut Settings, warnings: &mut Vec<Warning>) -> Result<(), ConfigError> {
-        let long = "MATRIXKV_DIR_DATA";
-        if let (Some(short), Some(other)) = (self.variables.get(DATA), self.variables.get(long))
-            && short != other
-        {
-            let (value, valid) = (format!("{short:?}"), format!("the value of {long}, {other:?}; set only one"));
-            return Err(ConfigError::Value { file: DATA.into(), key: "dir-data".into(), value, valid });
+        for (short, key) in SHORT_NAMES {
+            let long = KeyInfo::find(key).expect("a short name has a key").variable();
+            if let (Some(value), Some(other)) = (self.variables.get(short), self.variables.get(&long))
+                && value != other
+            {
+                let valid = format!("the value of {long}, {other:?}; set only one");
+                return Err(ConfigError::Value {
+                    file: short.into(),
+                    key: key.into(),
+                    value: format!("{value:?}"),
+                    valid,
+                });
+            }
         }
         for (name, text) in &self.variables {
             match variables::key_of(name) {
                 Some(key) => set(settings, key, text, name, warnings)?,
-                None => warnings.extend(variables::doubt(name, text)),
+                None => warnings.extend(variables::check_unknown(name, text)?),
             }
         }
         for (flag, path, text) in &self.flags {

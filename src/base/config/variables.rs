@@ -1,12 +1,19 @@
 //! Environment variables, which set keys as a file does.
 
-use super::{error::Warning, keys::KEYS, keys::KeyInfo};
+use super::{
+    error::{ConfigError, Warning},
+    keys::{KEYS, KeyInfo},
+};
 
 /// Each variable of MatrixKV begins with this.
 const PREFIX: &str = "MATRIXKV_";
 
 /// The short name of the variable for `dir-data`.
-pub(super) const DATA: &str = "MATRIXKV_DATA";
+const DATA: &str = "MATRIXKV_DATA";
+/// The short name of the variable for `security.secret-path`, which `ctl` reads too.
+const SECRET: &str = "MATRIXKV_SECRET";
+/// Each short name, with its key.
+pub(super) const SHORT_NAMES: [(&str, &str); 2] = [(DATA, "dir-data"), (SECRET, "security.secret-path")];
 
 /// The image sets this variable, so that a node without a file uses its volume and serves on its published ports.
 pub const IN_IMAGE: &str = "MATRIXKV_IN_IMAGE";
@@ -40,24 +47,48 @@ const OF_OTHERS: [&str; 23] = [
 
 /// The variables that change a node's configuration. A program that starts nodes of its own removes them.
 pub fn variables() -> impl Iterator<Item = String> {
-    KEYS.iter().map(KeyInfo::variable).chain([DATA, IN_IMAGE].map(String::from))
+    KEYS.iter().map(KeyInfo::variable).chain([DATA, SECRET, IN_IMAGE].map(String::from))
 }
 
 /// The key that the variable `name` sets.
 pub(super) fn key_of(name: &str) -> Option<&'static KeyInfo> {
-    if name == DATA { KeyInfo::find("dir-data") } else { KEYS.iter().find(|key| key.variable() == name) }
+    match SHORT_NAMES.iter().find(|(short, _)| *short == name) {
+        Some((_, path)) => KeyInfo::find(path),
+        None => KEYS.iter().find(|key| key.variable() == name),
+    }
 }
 
-/// The warning for a variable that sets no key, unless it has another purpose. Its value may be a secret.
-pub(super) fn doubt(name: &str, value: &str) -> Option<Warning> {
-    let rest = name.strip_prefix(PREFIX)?;
+/// Judges a variable that sets no key. Other programs set such variables too, so most get only a warning. The value may
+/// be a secret, and is never shown.
+pub(super) fn check_unknown(name: &str, value: &str) -> Result<Option<Warning>, ConfigError> {
+    let Some(rest) = name.strip_prefix(PREFIX) else { return Ok(None) };
     if OF_OTHERS.contains(&rest) || is_service_link(rest, value) {
-        return None;
+        return Ok(None);
     }
+    match security_variable_meant(name, rest) {
+        Some(meant) => Err(ConfigError::UnknownVariable { name: name.escape_debug().to_string(), meant }),
+        None => Ok(Some(warning(name, rest))),
+    }
+}
+
+/// The variable of `[security]` that `name` is a misspelling of. Without it the node could be more open than was meant.
+fn security_variable_meant(name: &str, rest: &str) -> Option<String> {
+    let keys = KEYS.iter().filter(|key| key.section() == "security");
+    // The name of the section is often left out.
+    let distance = |known: &String| {
+        let without_section = known.replacen("SECURITY_", "", 1);
+        strsim::osa_distance(name, known).min(1 + strsim::osa_distance(name, &without_section))
+    };
+    let nearest = keys.map(KeyInfo::variable).chain([SECRET.into()]).min_by_key(distance)?;
+    let has_prefix = rest.starts_with("SECURITY") || rest.starts_with("SECRET");
+    (has_prefix || distance(&nearest) <= 2).then_some(nearest)
+}
+
+fn warning(name: &str, rest: &str) -> Warning {
     let is_near = |known: &String| strsim::osa_distance(name, known) <= 2 || known.ends_with(&format!("_{rest}"));
     let meant = variables().filter(is_near).min_by_key(|known| strsim::osa_distance(name, known));
     let (file, key) = ("the environment".to_owned(), name.escape_debug().to_string());
-    Some(match meant {
+    match meant {
         _ if matches!(rest, "ADDR" | "PORT") => Warning::Ambiguous {
             file,
             key,
@@ -67,7 +98,7 @@ pub(super) fn doubt(name: &str, value: &str) -> Option<Warning> {
             Warning::Ambiguous { file, key, why: format!("unknown variable, ignored; did you mean {meant}?") }
         }
         None => Warning::Ignored { file, key, why: "no key has this variable".into() },
-    })
+    }
 }
 
 /// Whether Kubernetes makes such a variable for a service whose name begins with `matrixkv`.
