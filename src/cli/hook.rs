@@ -51,7 +51,7 @@ pub async fn open(env: RealEnv, links: Links, address: SocketAddr, config: &Conf
     let hook = Hook { links: links.clone(), last: Arc::default() };
     let app = Router::new().route("/cuts", get(reported).post(cut)).with_state(hook);
     let app = app.route("/panic", post(panic).with_state(env.clone()));
-    let serving = crate::port::serve_tool(&env, &address.to_string(), app, config.limits.clone(), stop).await?;
+    let serving = crate::port::serve_tool(&env, &address.to_string(), app, config, stop).await?;
     tracing::warn!(%address, "a fault hook is open: any process that connects to it may cut this node off");
     env.spawn("fault hook", serving);
     let timer = env.clone();

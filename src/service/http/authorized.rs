@@ -22,10 +22,6 @@ use crate::{
     types::Role,
 };
 
-/// The console sends this header. A page of another origin can add it only after a CORS preflight, which no node
-/// grants. `X-Requested-With` would not do, since Android's WebView adds that to the requests of every page.
-const SAME_ORIGIN: &str = "matrixkv-same-origin";
-
 /// The node, for the sender of a request. Handlers get it in no other way, so they cannot forget to ask.
 pub(super) struct Authorized<E: Env>(pub Front<E>);
 
@@ -67,9 +63,6 @@ impl<E: Env> FromRequestParts<Front<E>> for Admin<E> {
 
 /// The node for the sender of `request`, if the sender has the role that it needs and the route can obey its head.
 pub(super) fn authorize<E: Env>(request: &Parts, front: &Front<E>) -> Result<Front<E>, ApiError> {
-    if !is_read(&request.method) && is_of_another_site(&request.headers) {
-        return Err(Error::denied("a page of another site may change nothing here").into());
-    }
     let path = request.uri.path();
     let Some(need) = need(&request.method, path) else { return Ok(front.clone()) };
     let front = front.for_token(token(&request.headers).as_ref());
@@ -108,18 +101,6 @@ pub(super) fn unauthorized(error: &ApiError) -> Response {
         _ => None,
     };
     (hint, plain_error(error)).into_response()
-}
-
-/// Whether a browser sends this for a page that another server has given it. It would add certificate and token of its
-/// user. Other programs send neither header.
-fn is_of_another_site(headers: &HeaderMap) -> bool {
-    let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
-    if let Some(site) = text("sec-fetch-site") {
-        return !matches!(site, "same-origin" | "none");
-    }
-    // Over plain HTTP a browser sends only `Origin`, and a proxy may have replaced the `Host` to compare it with.
-    let is_other_host = |origin: &str| origin.split_once("://").map(|(_, host)| host) != text("host");
-    text("origin").is_some_and(is_other_host) && !headers.contains_key(SAME_ORIGIN)
 }
 
 /// The right that a route needs.

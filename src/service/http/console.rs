@@ -77,12 +77,8 @@ async fn page<E: Env>(_: Authorized<E>) -> Response {
     (headers("text/html; charset=utf-8"), include_str!("ui/index.html")).into_response()
 }
 
-fn headers(kind: &'static str) -> [(HeaderName, &'static str); 3] {
-    [
-        (header::CONTENT_TYPE, kind),
-        (header::CONTENT_SECURITY_POLICY, POLICY),
-        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
-    ]
+fn headers(kind: &'static str) -> [(HeaderName, &'static str); 2] {
+    [(header::CONTENT_TYPE, kind), (header::CONTENT_SECURITY_POLICY, POLICY)]
 }
 
 /// Hashes of the last events, by their names.

@@ -23,6 +23,7 @@ use tokio::{io::AsyncWriteExt, sync::mpsc};
 
 use super::{
     PortOwner,
+    browsers::{BrowserGuard, forbid_embedding},
     connection::Connection,
     guarded::Progress,
     handler::Handler,
@@ -50,7 +51,9 @@ const SPARE_HEADER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The state that the connections of a port share.
 pub(super) struct Server {
     pub limits: Limits,
+    protocol: Protocol,
     status: Arc<NodeStatus>,
+    browsers: BrowserGuard,
     buffers: Buffers,
     /// The header `Keep-Alive`, if the port closes idle connections.
     keep_alive: Option<HeaderValue>,
@@ -81,6 +84,8 @@ impl<E: Env> Takeover<E> {
 struct Exchange<'a, E: Env, H> {
     server: &'a Server,
     env: &'a E,
+    /// The host of the client.
+    client: &'a str,
     handler: &'a H,
     progress: &'a Arc<Progress>,
     is_spare: bool,
@@ -94,16 +99,28 @@ impl Server {
         let (limits, status) = (owner.limits.clone(), owner.status.clone());
         let keep_alive = protocol.closes_idle_connections().then(|| keep_alive(&limits));
         let (streaming, streams) = mpsc::channel(1);
-        (Arc::new(Server { buffers: Buffers::new(&limits), limits, status, keep_alive, streaming }), streams)
+        (
+            Arc::new(Server {
+                buffers: Buffers::new(&limits),
+                limits,
+                protocol,
+                status,
+                browsers: owner.browsers.clone(),
+                keep_alive,
+                streaming,
+            }),
+            streams,
+        )
     }
 
     /// Serves a connection until it ends.
     pub async fn serve<E: Env, H: Handler>(self: Arc<Self>, mut connection: Connection<E>, handler: H) {
-        let Connection { stream, env, ends, .. } = &mut connection;
+        let Connection { stream, env, ends, client, .. } = &mut connection;
         let (limits, progress, is_spare) = (&self.limits, stream.progress().clone(), ends.evicted.is_some());
         let exchange = Exchange {
             server: &self,
             env,
+            client,
             handler: &handler,
             progress: &progress,
             is_spare,
@@ -179,9 +196,11 @@ impl<E: Env, H: Handler> Exchange<'_, E, H> {
         // A read of the body would ask such a client to send it.
         let awaits_leave = head.headers.contains_key(header::EXPECT);
         let lent = (!body.is_end_stream()).then(|| Lent::new(body));
+        let mut refusal = self.server.browsers.refusal(self.env, self.server.protocol, self.client, &head);
         let request = Request::from_parts(head, lent.clone().map_or_else(Body::empty, Body::new));
-        let refusal =
-            if self.is_spare { self.handler.refuse_unless_probe(&request, too_many_connections()) } else { None };
+        if refusal.is_none() && self.is_spare {
+            refusal = self.handler.refuse_unless_probe(&request, too_many_connections());
+        }
         self.progress.set_needs_listener(self.handler.needs_listener(&request));
         let mut answer = match refusal {
             Some(refusal) => {
@@ -222,6 +241,7 @@ impl<E: Env, H: Handler> Exchange<'_, E, H> {
             // An answer from a cache would not be linearizable.
             answer.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
         }
+        forbid_embedding(answer.headers_mut());
         if let Some(takeover) = answer.extensions_mut().remove() {
             self.takeover.get_or_init(|| (takeover, head_of(&answer, knows_chunks), knows_chunks));
             return pending().await;

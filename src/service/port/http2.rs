@@ -52,7 +52,14 @@ pub(super) async fn serve(
     let socket =
         Corked::new(Box::new(Framed { socket, progress, frames: Frames::new(), is_broken: is_broken.clone() }));
     let service = service_fn(|request: Request<Incoming>| {
-        handler.clone().answer(request.map(Body::new)).map(Ok::<_, Infallible>)
+        // A browser speaks HTTP/2 to a port with TLS. Only a `GET` can be embedded, and gRPC has none.
+        let is_page = request.method() == http::Method::GET;
+        handler.clone().answer(request.map(Body::new)).map(move |mut response| {
+            if is_page {
+                super::browsers::forbid_embedding(response.headers_mut());
+            }
+            Ok::<_, Infallible>(response)
+        })
     });
     let window = (limits.bodies_bytes_max() / (2 * WINDOWS_OF_CALLS))
         .clamp(*CALL_WINDOW_BYTES.start(), *CALL_WINDOW_BYTES.end());

@@ -5,10 +5,12 @@
 //! - A request that has begun and gets no further ends its connection.
 //! - A client reads a refusal that comes before its body, and one that has closed its side of an HTTP/1 or Redis
 //!   connection, or of a gRPC stream, gets its answers.
+//! - No page of another site can read or write through a browser.
 //! - A node that shuts down answers the requests in flight.
 //! - A node that exits on an error resets no call, since clients would send it again.
 
 mod authority;
+mod browsers;
 mod connection;
 mod cork;
 mod frames;
@@ -29,6 +31,7 @@ use futures_util::future::{Either, select};
 
 use self::places::Places;
 pub(crate) use self::{
+    browsers::BrowserGuard,
     connection::Connection,
     handler::{AnyHandler, Handler},
     http1::Takeover,
@@ -58,6 +61,7 @@ pub(crate) struct PortOwner {
     pub limits: Limits,
     pub status: Arc<NodeStatus>,
     pub metrics: Arc<Metrics>,
+    pub browsers: BrowserGuard,
     /// Raised when the ports are to close.
     pub stop: Signal,
 }
@@ -87,7 +91,7 @@ impl<E: Env> Port<E> {
         F: Future<Output = ()> + Send + 'static,
     {
         let Port { env, protocol, address, mut listener } = self;
-        let PortOwner { limits, status, metrics, stop } = owner;
+        let PortOwner { limits, status, metrics, stop, .. } = owner;
         let all_max = protocol.own_limit().unwrap_or(limits.connections_max);
         let places = Places::new(all_max, limits.connections_per_client_max, protocol.spare_connections());
         loop {

@@ -5,7 +5,7 @@ use std::{io, sync::Arc, time::Duration};
 use axum::Router;
 
 use super::{
-    Port, PortOwner,
+    BrowserGuard, Port, PortOwner,
     connection::Connection,
     handler::{AnyHandler, Client, Erased, Handler},
     http1::Server,
@@ -13,7 +13,7 @@ use super::{
     protocol::Protocol,
 };
 use crate::{
-    config::Limits,
+    config::Config,
     env::{Env, Signal, within},
 };
 
@@ -87,10 +87,16 @@ pub async fn serve_tool<E: Env>(
     env: &E,
     address: &str,
     routes: Router,
-    limits: Limits,
+    config: &Config,
     stop: Signal,
 ) -> io::Result<impl Future<Output = ()> + Send + use<E>> {
     let port = Port::open(env, Protocol::Tool, address).await?;
-    let owner = PortOwner { limits, status: Arc::default(), metrics: Arc::default(), stop };
+    let owner = PortOwner {
+        limits: config.limits.clone(),
+        status: Arc::default(),
+        metrics: Arc::default(),
+        browsers: BrowserGuard::new(config, None),
+        stop,
+    };
     Ok(async move { port.serve_routes(&owner, routes).await })
 }
