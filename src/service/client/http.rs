@@ -90,8 +90,31 @@ pub struct Connection {
 impl Connection {
     /// Connects to `address` (`host:port`, or `token@host:port` for the requests of a user).
     pub async fn open<E: Env>(env: &E, address: &str) -> Result<Connection, RequestError> {
-        let authorization = address.rsplit_once('@').map(|(token, _)| format!("Bearer {token}"));
-        let address = host_of(address);
+        let Some((token, address)) = address.rsplit_once('@') else { return Connection::connect(env, address).await };
+        let connection = Connection::open_for_token(env, address, "/version").await?;
+        Ok(Connection { authorization: Some(format!("Bearer {token}")), ..connection })
+    }
+
+    /// Connects to `address` for requests that carry a token. Without TLS, a `GET` of `probe_path` must first show that
+    /// the port does not expect TLS. Otherwise a forgotten CA would send the token in clear text.
+    #[doc(hidden)]
+    pub async fn open_for_token<E: Env>(env: &E, address: &str, probe_path: &str) -> Result<Connection, RequestError> {
+        let mut connection = Connection::connect(env, address).await?;
+        if env.has_tls() {
+            return Ok(connection);
+        }
+        let answer = connection.request("GET", probe_path, b"").await.map_err(|error| match error {
+            RequestError::NotSent(why) | RequestError::Lost(why) => RequestError::NotSent(why),
+        })?;
+        // nginx, Apache and Go's server answer so at a TLS port, in clear text.
+        if answer.status == 400 {
+            let why = "answers a plain request with status 400, so it probably expects TLS";
+            return Err(RequestError::NotSent(format!("{address}: {why}")));
+        }
+        if connection.is_closed() { Connection::connect(env, address).await } else { Ok(connection) }
+    }
+
+    async fn connect<E: Env>(env: &E, address: &str) -> Result<Connection, RequestError> {
         let not_sent = |error: String| RequestError::NotSent(format!("{address}: {error}"));
         let stream = env.connect(address).await.map_err(|error| {
             // The address is named once.
@@ -103,7 +126,7 @@ impl Connection {
             // Callers learn from their own requests how it ended.
             let _ = connection.await;
         });
-        Ok(Connection { host: address.to_owned(), authorization, sender, is_ending: false })
+        Ok(Connection { host: address.to_owned(), authorization: None, sender, is_ending: false })
     }
 
     /// Sends `host` as the header of that name, in place of the address.

@@ -14,7 +14,7 @@ use crate::{
         within,
     },
     etcd_layer::{
-        Message, Spawner, Status,
+        Code, Message, Spawner, Status,
         client::Connection,
         proto::{
             AuthenticateRequest, AuthenticateResponse, Empty, Event, LeaseLeasesResponse, LeaseTimeToLiveRequest,
@@ -103,12 +103,27 @@ impl Source {
         let connection = connection.map_err(|status| Failure::NotNow(format!("{address}: {status}")))?;
         let mut source = Source { env, address, connection };
         if let Some(login) = login {
+            if !source.env.has_tls() {
+                source.check_plain_grpc().await?;
+            }
             let AuthenticateResponse { token, .. } = source.call("Auth/Authenticate", &login).await?;
             let token =
                 token.try_into().map_err(|_| Failure::NotNow("the source has sent a malformed token".into()))?;
             source.connection.token = Some(token);
         }
         Ok(source)
+    }
+
+    /// Fails unless the port speaks gRPC without TLS, so that a forgotten CA does not send the password in clear text.
+    /// Every such server refuses an unknown method with a status, and a broken connection gives the code `UNKNOWN`.
+    async fn check_plain_grpc(&self) -> Result<(), Failure> {
+        let probe = async {
+            match self.connection.call::<Empty>("Auth/Probe", &Empty {}).await {
+                Err(status) if status.code == Code::UNKNOWN => Err(status),
+                _ => Ok(()),
+            }
+        };
+        self.finish("the first call, without TLS (see --from-ca),", probe).await
     }
 
     /// The present revision.

@@ -135,11 +135,13 @@ impl Client {
         let checksum = (method == "PUT").then(|| BASE64_STANDARD.encode(Md5::digest(&request.body)));
         let env = self.env.clone();
         let dialled = address.clone();
+        let has_token = self.credentials.token().is_some();
         let (sender, receiver) = mpsc::channel();
         RUNTIME.spawn(async move {
             let asking = async {
                 let mut connection = match kept {
                     Some(connection) => connection,
+                    None if has_token => Connection::open_for_token(&env, &dialled, "/").await?.with_host(host_header),
                     None => Connection::open(&env, &dialled).await?.with_host(host_header),
                 };
                 // hyper leaves out a length of zero, and S3 refuses a write without a length.
