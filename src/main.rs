@@ -64,6 +64,7 @@ fn main() -> ExitCode {
             matrixkv::cli::aim_at_own_node(&mut args);
             ctl::ctl(args)
         }
+        Some(Command::Secret { file }) => cert::secret(&file),
         Some(Command::Cert(args)) => cert::cert(args),
         Some(Command::Inspect(args)) => inspect::inspect(&args),
         Some(Command::TakeBack(args)) => take_back::take_back(args),

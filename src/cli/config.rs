@@ -4,7 +4,7 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use super::{KeyFlags, preflight::preflight};
+use super::{KeyFlags, preflight::preflight, run_as};
 use crate::config::{Loaded, SourcedValue, Warning, default_toml};
 use crate::text::printable;
 
@@ -18,8 +18,15 @@ pub fn check(file: Option<PathBuf>, flags: &KeyFlags, lists_all: bool) -> ExitCo
             return ExitCode::FAILURE;
         }
     };
+    // Root can read keys that the node's user cannot. After the switch, standard input would be empty.
+    let switched =
+        if file.as_deref() == Some("-".as_ref()) { Ok(None) } else { run_as::exec_as_user(&config.dir_data) };
     let runtime = super::runtime();
-    let found = runtime.block_on(preflight(&config));
+    let mut found = runtime.block_on(preflight(&config));
+    match switched {
+        Ok(warning) => found.warnings.extend(warning),
+        Err(error) => found.errors.push(error),
+    }
     // A thread may still wait for a name server.
     runtime.shutdown_background();
     let file = file.map_or_else(|| "the configuration".into(), |path| path.display().to_string());

@@ -18,6 +18,9 @@ pub struct KeyFlags {
     /// The data folder [env: MATRIXKV_DATA]
     #[arg(long, value_name = "DIR")]
     data: Option<String>,
+    /// The file from `matrixkv secret`, which gives this node TLS and the cluster an administrator [env: MATRIXKV_SECRET]
+    #[arg(long, value_name = "FILE")]
+    secret: Option<String>,
     /// Keep an upgrade open for a rollback, until `ctl upgrade --finish` [env: MATRIXKV_HOLD_UPGRADE]
     #[arg(long)]
     hold_upgrade: bool,
@@ -30,6 +33,7 @@ impl KeyFlags {
             ("--host", "host", self.host.clone()),
             ("--peers", "peers", self.peers.clone()),
             ("--data", "dir-data", self.data.clone()),
+            ("--secret", "security.secret-path", self.secret.clone()),
             ("--hold-upgrade", "hold-upgrade", self.hold_upgrade.then(|| "true".into())),
         ];
         let flags = flags.into_iter().filter_map(|(flag, key, text)| Some((flag, key, text?))).collect();

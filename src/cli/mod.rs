@@ -21,6 +21,7 @@ mod own_address;
 mod own_node;
 mod preflight;
 mod run_as;
+mod security;
 pub mod serve;
 pub mod take_back;
 mod values;
@@ -89,7 +90,7 @@ impl NodeArgs {
     }
 }
 
-/// Lets a `ctl` in the image that names no node ask the one of its container, with that node's certificate.
+/// Lets a `ctl` in the image that names no node ask the one of its container, with that node's secret or certificate.
 pub fn aim_at_own_node(args: &mut ctl::CtlArgs) {
     if !args.node.is_empty() || std::env::var_os(crate::config::IN_IMAGE).is_none() {
         return;
@@ -100,7 +101,11 @@ pub fn aim_at_own_node(args: &mut ctl::CtlArgs) {
     let Some(Ok((loaded, bound))) = nodes.next().map(|cli| cli.node.load()) else { return };
     let Some(own) = own_node::OwnNode::new(&loaded.config, &bound) else { return };
     args.node = vec![own.address];
-    if let Some(tls) = own.tls.filter(|_| args.ca.is_none() && args.cert.is_none()) {
+    if args.secret.is_some() || args.ca.is_some() || args.cert.is_some() {
+        return;
+    }
+    args.secret = loaded.config.security.secret_path;
+    if let Some(tls) = own.tls {
         (args.ca, (args.cert, args.private_key)) = (Some(tls.ca), tls.own.unzip());
     }
 }
@@ -116,6 +121,11 @@ pub enum Command {
     Inspect(inspect::InspectArgs),
     /// Put back the files that a stopped node has set aside as damaged, if they are intact after all
     TakeBack(take_back::TakeBackArgs),
+    /// Write the one file that secures a cluster with TLS and a first administrator
+    Secret {
+        /// The new file
+        file: PathBuf,
+    },
     /// Create a CA, and certificates for nodes and clients
     Cert(cert::CertArgs),
     /// Print a script that completes commands in a shell, as in `matrixkv completions bash`

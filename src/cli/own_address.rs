@@ -63,7 +63,8 @@ pub async fn doubt(config: &Config) -> Option<String> {
     })
 }
 
-async fn resolve(address: &str) -> Vec<IpAddr> {
+/// The IP addresses of `host:port`; none if the name does not resolve in time.
+pub async fn resolve(address: &str) -> Vec<IpAddr> {
     let found = timeout(LOOKUP_MAX, lookup_host(address)).await.ok().and_then(Result::ok);
     found.into_iter().flatten().map(|socket| socket.ip()).collect()
 }

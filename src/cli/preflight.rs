@@ -9,7 +9,11 @@ use std::{fs, io, net::SocketAddr, path::Path, time::Duration};
 use futures_util::future::join_all;
 use tokio::time::timeout;
 
-use super::{own_address, run_as, serve, volatile};
+use super::{
+    own_address, run_as,
+    security::{self, Protection},
+    volatile,
+};
 use crate::{
     config::Config,
     env::{
@@ -34,8 +38,7 @@ pub struct Findings {
 /// Checks a configuration against this machine.
 pub async fn preflight(config: &Config) -> Findings {
     let mut findings = Findings::default();
-    findings.errors.extend(run_as::wanted().err());
-    findings.security(config);
+    findings.security(config).await;
     findings.addresses(config).await;
     findings.warnings.extend(own_address::doubt(config).await);
     findings.folder(config);
@@ -49,16 +52,19 @@ impl Findings {
     }
 
     /// The configuration does not have `--addr`, so its default counts.
-    fn security(&mut self, config: &Config) {
-        match serve::exposure_warning(config, config.http_address.as_deref().unwrap_or("127.0.0.1:8080")) {
+    async fn security(&mut self, config: &Config) {
+        let mut config = config.clone();
+        config.http_address.get_or_insert_with(|| "127.0.0.1:8080".into());
+        match security::protect(&mut config).await {
             Err(error) => self.errors.push(error),
-            Ok(Some(warning)) => self.warnings.push(warning),
-            Ok(None) => {
-                let error = serve::exposure_warning(config, "0.0.0.0:8080").err();
+            Ok(Protection { warning: Some(warning), .. }) => self.warnings.push(warning),
+            Ok(Protection { tls: Some(_), .. }) => {
+                config.http_address = Some("0.0.0.0:8080".into());
+                let error = security::protect(&mut config).await.err();
                 self.warnings.extend(error.map(|error| format!("it starts only with a loopback --addr, or {error}")));
             }
+            Ok(_) => {}
         }
-        self.errors.extend(serve::tls(config).err());
     }
 
     async fn addresses(&mut self, config: &Config) {
@@ -93,7 +99,10 @@ impl Findings {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 self.not_here(format!("dir-data = {folder:?} is in use by a node"));
             }
-            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => self.not_here(why(error)),
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => match run_as::wanted() {
+                Ok(Some(_)) => self.warnings.push(format!("{}, unless a start as root hands it over", why(error))),
+                _ => self.not_here(why(error)),
+            },
             Err(error) => self.errors.push(why(error)),
         }
     }

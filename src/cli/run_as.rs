@@ -28,14 +28,24 @@ const STICKY: u32 = 0o1000;
 /// The image's program that belongs to its user, and starts the node as that user. See `docker/as-user.c`.
 const AS_USER: &str = "/usr/local/libexec/matrixkv-as-user";
 
+/// Gives `dir_data` to the user of the variable, and then does as [`exec_as_user`].
+pub fn switch_user(dir_data: &Path) -> Result<Option<String>, String> {
+    if let Some((user, group)) = pending()? {
+        // The folder may be usable all the same, as on a share without owners. If it is not, the node reports that.
+        let _ = hand_over(dir_data, user, group);
+    }
+    exec_as_user(dir_data)
+}
+
+/// The user and the group to switch to, if this process still runs as root.
+fn pending() -> Result<Option<(u32, u32)>, String> {
+    Ok(wanted()?.filter(|(user, _)| *user != 0 && rustix::process::geteuid().is_root()))
+}
+
 /// Starts this program again as the user of the variable. Returns only if it goes on as it is, perhaps with a warning,
 /// or with an error.
-pub fn switch_user(dir_data: &Path) -> Result<Option<String>, String> {
-    let Some((user, group)) = wanted()?.filter(|(user, _)| *user != 0 && rustix::process::geteuid().is_root()) else {
-        return Ok(None);
-    };
-    // The folder may be usable all the same, as on a share without owners. If it is not, the node reports that.
-    let _ = hand_over(dir_data, user, group);
+pub fn exec_as_user(dir_data: &Path) -> Result<Option<String>, String> {
+    let Some((user, group)) = pending()? else { return Ok(None) };
     let program = env::current_exe().map_err(|error| format!("this program's own path: {error}"))?;
     // A new program, since a change of the user would not reach the threads that run already.
     let error = Command::new(program).args(env::args_os().skip(1)).uid(user).gid(group).exec();

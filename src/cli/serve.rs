@@ -17,13 +17,15 @@ use super::{
     claim::{self, Claim},
     hook,
     log::Log,
-    memory, own_address, run_as, volatile,
+    memory, own_address, run_as,
+    security::{self, Protection},
+    volatile,
 };
 use crate::{
-    config::{Config, Loaded, SecurityConfig},
+    config::{Config, Loaded},
     env::{
         Raise,
-        real::{RealEnv, Tls, TlsFiles, links::Links, os},
+        real::{RealEnv, links::Links, os},
     },
     node::{NodeError, NodeOptions},
     port::DescriptorShares,
@@ -66,13 +68,7 @@ pub fn serve(args: NodeArgs, log: &Log) -> ExitCode {
         eprintln!("matrixkv: --addr = {http_address:?}: {error}");
         return ExitCode::from(2);
     }
-    match exposure_warning(&config, &http_address) {
-        Ok(warning) => warning.iter().for_each(|warning| tracing::warn!("{warning}")),
-        Err(error) => {
-            eprintln!("matrixkv: {error}");
-            return ExitCode::FAILURE;
-        }
-    }
+    config.http_address = Some(http_address.clone());
     config.volatile_data = volatile::cause_for(&config.dir_data);
     if let Some(why) = config.volatile_data {
         tracing::warn!("{}", volatile::warning(&config.dir_data, why));
@@ -93,9 +89,18 @@ pub fn serve(args: NodeArgs, log: &Log) -> ExitCode {
         config.set_shard_capacity(bytes);
     }
     let runtime = super::runtime();
+    let protection = match runtime.block_on(security::protect(&mut config)) {
+        Ok(protection) => protection,
+        Err(error) => {
+            eprintln!("matrixkv: {error}");
+            end(runtime);
+            return ExitCode::FAILURE;
+        }
+    };
+    protection.warning.iter().for_each(|warning| tracing::warn!("{warning}"));
     config.address_doubt = runtime.block_on(own_address::doubt(&config));
     let options = NodeOptions { config, http_address, build: ClusterVersion::BUILD };
-    let outcome = runtime.block_on(run(options, args.fault_hook));
+    let outcome = runtime.block_on(run(options, protection, args.fault_hook));
     end(runtime);
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
@@ -145,22 +150,6 @@ fn start_again(log: &Log) -> std::io::Error {
     }
 }
 
-/// The warning for ports that other machines reach. An error if the node may not start with them.
-pub(super) fn exposure_warning(config: &Config, http_address: &str) -> Result<Option<String>, String> {
-    let Some(exposure) = config.exposure(http_address) else { return Ok(None) };
-    if config.security.insecure {
-        return Ok(Some(format!("this node is insecure: {exposure}")));
-    }
-    if !config.is_protected(http_address) {
-        return Err(format!("{exposure}. Set client-cert-auth, token-auth or insecure to true in [security]"));
-    }
-    Ok(Some(format!(
-        "this node is in protected mode: it takes connections from loopback and private addresses only. From there, \
-         {exposure}. Unless you trust that network, give it certificates (`matrixkv cert` makes them, docs/security.md \
-         has the steps)"
-    )))
-}
-
 /// Takes as many file descriptors as the system gives. If those are few, the node accepts fewer connections and
 /// watchers, so that clients leave some to other nodes and to the disk.
 fn raise_descriptors(config: &mut Config) {
@@ -203,7 +192,7 @@ fn end(runtime: tokio::runtime::Runtime) {
     runtime.shutdown_timeout(ENDING_MAX);
 }
 
-async fn run(options: NodeOptions, fault_hook: Option<SocketAddr>) -> Result<(), Ended> {
+async fn run(options: NodeOptions, protection: Protection, fault_hook: Option<SocketAddr>) -> Result<(), Ended> {
     survive_hangups();
     let stop = Raise::new();
     let stopped = stop.signal();
@@ -215,14 +204,10 @@ async fn run(options: NodeOptions, fault_hook: Option<SocketAddr>) -> Result<(),
         std::process::exit(1);
     });
     let links = fault_hook.map(|_| Links::default());
-    let tls = tls(&options.config)?;
-    if let Some(tls) = tls.clone() {
+    if let Some(tls) = protection.tls.clone() {
         tokio::spawn(tls.keep_fresh());
     }
-    let env = match options.config.is_protected(&options.http_address) {
-        true => RealEnv::protected(links.clone()),
-        false => RealEnv::connected(links.clone(), tls),
-    };
+    let env = RealEnv::of_node(links.clone(), protection.tls, protection.filter);
     if let (Some(address), Some(links)) = (fault_hook, links) {
         let opened = hook::open(env.clone(), links, address, &options.config, stopped.clone()).await;
         opened.map_err(|error| format!("--fault-hook: {error}"))?;
@@ -257,21 +242,6 @@ fn survive_hangups() {
             );
         }
     });
-}
-
-/// The certificates of this node, if it has some.
-pub(super) fn tls(config: &Config) -> Result<Option<Tls>, String> {
-    let SecurityConfig { ca_path: Some(ca), cert_path: Some(cert), key_path: Some(key), client_cert_auth, .. } =
-        &config.security
-    else {
-        return Ok(None);
-    };
-    let files = TlsFiles { ca: ca.clone(), own: Some((cert.clone(), key.clone())) };
-    let (peer, client_url) = (config.peer_address(), config.client_url_address());
-    let of_member = [&config.prophet.rpc_advertise_addr, &peer, &client_url].into_iter();
-    let addresses = [&config.addr_advertise_raft, &config.addr_advertise_client].into_iter();
-    let addresses = addresses.chain(of_member.filter(|_| config.prophet.prophet_node)).map(String::as_str);
-    Tls::read_for_node(files, *client_cert_auth, &addresses.collect::<Vec<_>>()).map(Some)
 }
 
 /// Resolves at the next SIGTERM or SIGINT.

@@ -4,7 +4,7 @@ use std::{path::PathBuf, process::ExitCode};
 
 use clap::Args;
 
-use super::{KeyFlags, claim, serve};
+use super::{KeyFlags, claim, security};
 use crate::{env::real::RealEnv, node::TakenBack};
 
 /// The options of `take-back`.
@@ -45,7 +45,7 @@ fn run(args: TakeBackArgs) -> Result<TakenBack, String> {
     }
     let runtime = super::runtime();
     let taken = runtime.block_on(async {
-        let env = RealEnv::connected(None, serve::tls(&config)?);
+        let env = RealEnv::connected(None, security::read_tls(&mut config.clone())?);
         matrixkv_real::take_back(env, config, args.stopped).await
     });
     // A thread may still wait for a name server.

@@ -47,7 +47,9 @@ pub(super) fn node(text: &str, has_tls: bool) -> Result<String, String> {
         "" => PORT,
         "http" => 80,
         "https" if has_tls => 443,
-        "https" => return Err("--node: https:// needs --ca, the certificate of the cluster's authority".into()),
+        "https" => {
+            return Err("--node: https:// needs --ca, the certificate of the cluster's authority, or --secret".into());
+        }
         _ => return Err("--node: expected host:port, http://host:port or https://host:port".into()),
     };
     let address = rest.trim_end_matches('/');

@@ -37,7 +37,7 @@ fn the_check_reads_the_certificates() {
     assert_checked(&changed(&secure, &format!("{host}.key"), "other.key"), 1, "does not fit");
 
     let redis = "[redis]\naddr = \"0.0.0.0:6379\"\n";
-    assert_checked(&plan(redis), 0, "protected mode");
+    assert_checked(&plan(redis), 1, "security.trusted-networks");
     let unchecked = section(&dir, &host, "client-cert-auth = false\ntoken-auth = false");
     assert_checked(&plan(&unchecked), 0, "only with a loopback --addr");
     let open = plan(&format!("{redis}{unchecked}"));

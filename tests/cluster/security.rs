@@ -1,4 +1,4 @@
-//! TLS on every port, and ports that are open without authentication.
+//! TLS with a user's own certificates.
 
 use std::{
     fs,
@@ -242,23 +242,6 @@ fn a_refused_client_has_time_to_read_the_alert() {
     client.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
     let read = client.read(&mut [0]);
     assert!(read.is_err_and(|error| error.kind() == ErrorKind::WouldBlock), "the node has closed the connection");
-}
-
-#[test]
-fn a_node_with_an_open_port_is_protected_unless_it_may_be_insecure() {
-    let folder = Folder::new();
-    // Below the ports that systems give to outgoing connections.
-    let port = 11_000 + std::process::id() % 8_000;
-    let redis = format!("[redis]\naddr = \"0.0.0.0:{port}\"\n");
-    let mut node = Plan::member(&folder.0, &next_host(), "", &redis).start();
-    node.wait_for_log("this node is in protected mode");
-    let printed = node.log();
-    drop(node);
-    assert!(printed.contains("anyone who reaches its ports (redis.addr) can read and write all data"), "{printed}");
-    let insecure = format!("{redis}[security]\ninsecure = true\n");
-    let mut node = Plan::member(&folder.0, &next_host(), "", &insecure).start();
-    node.wait_until_ready();
-    assert!(node.log().contains("this node is insecure: anyone who reaches its ports"), "{}", node.log());
 }
 
 #[test]

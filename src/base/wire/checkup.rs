@@ -53,7 +53,7 @@ impl Checkup {
 /// A remark of a node on itself. Released builds know only these, so a new one is a tagged field of [`Checkup`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Note {
-    /// It refuses public addresses, since it has no certificates.
+    /// Release 0.1.7 sends this if it refuses public addresses. It has no effect.
     ProtectedMode,
     /// Its data folder will not last, with the reason.
     VolatileData,

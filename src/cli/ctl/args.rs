@@ -19,8 +19,12 @@ const GLOBAL: &str = "Options of all commands";
 pub struct CtlArgs {
     /// Comma-separated HTTP addresses or URLs of nodes; the first reachable one is used. The default is the node on
     /// this machine or in this container
-    #[arg(long, global = true, help_heading = GLOBAL, env = "MATRIXKV_NODES", value_name = "HOST:PORT,...", value_delimiter = ',')]
+    #[arg(long, global = true, help_heading = GLOBAL, env = "MATRIXKV_NODES", hide_env_values = true, value_name = "HOST:PORT,...", value_delimiter = ',')]
     pub node: Vec<String>,
+    /// The cluster's secret, which stands for --ca, --cert, --key and the first administrator's --token
+    // clap copies a global option to the top level, where the node's flag has the id `secret`.
+    #[arg(id = "ctl_secret", long = "secret", global = true, help_heading = GLOBAL, env = "MATRIXKV_SECRET", value_name = "FILE")]
+    pub secret: Option<PathBuf>,
     /// CA certificate of the cluster, in PEM, if the nodes use TLS
     #[arg(long, global = true, help_heading = GLOBAL, env = "MATRIXKV_CA", value_name = "FILE")]
     pub ca: Option<PathBuf>,

@@ -33,7 +33,6 @@ impl RollCall {
         problems.extend(self.damage());
         problems.extend(self.single_points());
         problems.extend(noted(&nodes));
-        problems.extend(protected(&nodes));
         problems.extend(self.places(shards));
         let causes = self.stores.iter().filter_map(|(id, (info, _))| {
             let (address, why) = self.unreachable.iter().find(|(address, _)| *address == info.client_address)?;
@@ -231,13 +230,4 @@ fn noted(nodes: &[&Checkup]) -> Vec<Problem> {
         }
     }
     problems
-}
-
-fn protected(nodes: &[&Checkup]) -> Option<Problem> {
-    let names: BTreeSet<_> =
-        nodes.iter().filter(|node| node.note(Note::ProtectedMode).is_some()).map(|node| &node.name).collect();
-    let what =
-        format!("protected mode on {}: only loopback and private addresses may connect", list(&Vec::from_iter(&names)));
-    let remedy = "nothing on a network that you trust; otherwise add certificates, see docs/security.md";
-    (!names.is_empty()).then(|| problem(ProblemCode::ProtectedMode, Severity::Notice, what, remedy))
 }

@@ -114,7 +114,7 @@ pub trait Env: Clone + Send + Sync + 'static {
         self.listen(address)
     }
 
-    /// As [`Self::listen`], without TLS even where all other ports have it.
+    /// As [`Self::listen`], without TLS and for every address, whatever the other ports demand.
     #[allow(clippy::disallowed_methods, reason = "it is the default of a world that knows no protocols")]
     fn listen_without_tls(&self, address: &str) -> impl Future<Output = io::Result<Self::Listener>> + Send {
         self.listen(address)
@@ -125,9 +125,19 @@ pub trait Env: Clone + Send + Sync + 'static {
         None
     }
 
-    /// Whether all ports refuse callers from public addresses.
-    fn is_protected(&self) -> bool {
+    /// Whether the streams of [`Self::listen`] and [`Self::connect`] are encrypted.
+    fn has_tls(&self) -> bool {
         false
+    }
+
+    /// Whether this caller is another container in a network of the container that this node runs in.
+    fn is_container(&self, _caller: &str) -> bool {
+        false
+    }
+
+    /// A sentence about the callers that the ports have lately refused for their addresses.
+    fn recent_refusals(&self) -> Option<String> {
+        None
     }
 
     /// Whether the IP address of this caller is in a subnet of this machine, and is not that of a gateway.

@@ -53,7 +53,7 @@ fn client_url(config: &Config) -> Option<String> {
     if host.is_empty() || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok_and(|host| host.is_unspecified()) {
         host = config.addr_advertise_client.rsplit_once(':')?.0;
     }
-    let scheme = if config.security.ca_path.is_some() { "https" } else { "http" };
+    let scheme = if config.security.has_tls() { "https" } else { "http" };
     Some(format!("{scheme}://{host}:{port}"))
 }
 

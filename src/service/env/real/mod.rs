@@ -5,11 +5,11 @@
 
 mod cache_guess;
 mod disk;
+mod filter;
 pub mod links;
 mod neighbours;
 #[doc(hidden)]
 pub mod os;
-mod protected;
 mod read_only;
 mod resolve;
 #[cfg(feature = "server")]
@@ -37,6 +37,8 @@ use tokio::{
 };
 
 pub use disk::{RealDisk, RealFile};
+#[doc(hidden)]
+pub use filter::CallerFilter;
 use links::Links;
 pub use read_only::{ReadOnlyDisk, ReadOnlyFile};
 #[cfg(feature = "server")]
@@ -47,8 +49,10 @@ pub use tcp::RealListener;
 #[doc(hidden)]
 pub use tcp::bind_socket;
 pub use tls::{Authorities, Tls, TlsFiles, names_host};
+#[doc(hidden)]
+pub use tls::{IssueCertificate, read_pem};
 
-use protected::Protocol;
+use filter::Protocol;
 use simulated::SimulatedNetwork;
 
 use super::{Env, Names, NetworkEvent, NetworkSetup, Raise, stream_network::StreamNetwork};
@@ -68,7 +72,7 @@ struct Inner {
     names: Names<Vec<SocketAddr>>,
     links: Option<Links>,
     tls: Option<Tls>,
-    is_protected: bool,
+    filter: Option<Arc<dyn CallerFilter>>,
     /// In a test under a seed, what takes the place of TCP.
     simulated: Option<Arc<dyn SimulatedNetwork>>,
     /// The name of the first task that panicked.
@@ -92,16 +96,12 @@ impl RealEnv {
     ///
     /// Outside of a tokio runtime.
     pub fn connected(links: Option<Links>, tls: Option<Tls>) -> Self {
-        Self::build(links, tls, false)
+        Self::of_node(links, tls, None)
     }
 
-    /// As [`Self::connected`], without TLS. Its ports refuse callers from public addresses.
+    /// As [`Self::connected`]. With a `filter`, the ports refuse the callers that it does not admit.
     #[doc(hidden)]
-    pub fn protected(links: Option<Links>) -> Self {
-        Self::build(links, None, true)
-    }
-
-    fn build(links: Option<Links>, tls: Option<Tls>, is_protected: bool) -> Self {
+    pub fn of_node(links: Option<Links>, tls: Option<Tls>, filter: Option<Arc<dyn CallerFilter>>) -> Self {
         let runtime = Handle::current();
         let (disk, start) = (RealDisk::new(runtime.clone()), std::time::Instant::now());
         let (panicked, has_panicked) = (OnceLock::new(), Raise::new());
@@ -113,7 +113,7 @@ impl RealEnv {
                 names: Names::default(),
                 links,
                 tls,
-                is_protected,
+                filter,
                 simulated: simulated::current(),
                 panicked,
                 has_panicked,
@@ -122,7 +122,7 @@ impl RealEnv {
     }
 
     async fn bind(&self, address: &str, protocol: Protocol) -> io::Result<RealListener> {
-        RealListener::bind(address, protocol, self.inner.tls.clone(), self.inner.is_protected).await
+        RealListener::bind(address, protocol, self.inner.tls.clone(), self.inner.filter.clone()).await
     }
 
     /// `task`, whose panic is noticed. It is boxed, since tokio compiles its scheduling again for each type of task.
@@ -235,15 +235,24 @@ impl Env for RealEnv {
     }
 
     async fn listen_without_tls(&self, address: &str) -> io::Result<RealListener> {
-        RealListener::bind(address, Protocol::Http, None, self.inner.is_protected).await
+        RealListener::bind(address, Protocol::Http, None, None).await
     }
 
     fn certified_name(stream: &RealStream) -> Option<String> {
         stream.certified_name()
     }
 
-    fn is_protected(&self) -> bool {
-        self.inner.is_protected
+    fn has_tls(&self) -> bool {
+        self.inner.tls.is_some()
+    }
+
+    fn is_container(&self, caller: &str) -> bool {
+        let (Some(filter), Ok(caller)) = (&self.inner.filter, caller.parse()) else { return false };
+        filter.is_container(caller) && neighbours::is_neighbour(caller)
+    }
+
+    fn recent_refusals(&self) -> Option<String> {
+        self.inner.filter.as_ref()?.recent_refusals()
     }
 
     fn is_neighbour(&self, caller: &str) -> bool {

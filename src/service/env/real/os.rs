@@ -25,7 +25,10 @@ mod linux {
         fs::File,
         io::IoSliceMut,
         num::NonZeroU64,
-        os::{fd::BorrowedFd, unix::process::CommandExt},
+        os::{
+            fd::{BorrowedFd, OwnedFd},
+            unix::process::CommandExt,
+        },
         process::Command,
         time::Duration,
     };
@@ -33,7 +36,7 @@ mod linux {
     use rustix::{
         fs::{Advice, FallocateFlags, IFlags, fadvise, fallocate, fstatfs, ioctl_getflags, ioctl_setflags},
         io::{ReadWriteFlags, Result, preadv2},
-        net::sockopt::set_tcp_user_timeout,
+        net::{AddressFamily, SocketFlags, SocketType, socket_with, sockopt::set_tcp_user_timeout},
         process::{Signal, getpid, set_child_subreaper},
     };
 
@@ -87,6 +90,11 @@ mod linux {
         set_tcp_user_timeout(socket, time.as_millis() as u32)
     }
 
+    /// A netlink socket, at which the kernel lists network interfaces and their addresses.
+    pub fn route_socket() -> Result<OwnedFd> {
+        socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, None)
+    }
+
     /// This process gets SIGTERM when its parent exits.
     pub fn terminate_with_parent() -> Result<()> {
         rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::TERM))
@@ -101,7 +109,11 @@ mod linux {
 /// Tests compile it on Linux too.
 #[cfg(any(test, not(target_os = "linux")))]
 mod portable {
-    use std::{fs::File, os::fd::BorrowedFd, time::Duration};
+    use std::{
+        fs::File,
+        os::fd::{BorrowedFd, OwnedFd},
+        time::Duration,
+    };
 
     use rustix::io::{Errno, Result};
 
@@ -145,6 +157,11 @@ mod portable {
         Ok(())
     }
 
+    /// Only a container needs the list, and containers run on Linux.
+    pub fn route_socket() -> Result<OwnedFd> {
+        Err(Errno::NOSYS)
+    }
+
     /// A parent that exits normally still stops its nodes.
     pub fn terminate_with_parent() -> Result<()> {
         Err(Errno::NOSYS)
@@ -172,6 +189,7 @@ mod tests {
             lacks_no_copy_on_write,
             set_no_copy_on_write,
             limit_unacknowledged,
+            route_socket,
             terminate_with_parent,
             tie_to_this_process,
             refuse_huge_pages

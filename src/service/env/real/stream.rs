@@ -92,11 +92,14 @@ fn check_plain(tcp: &Tcp, first: &[u8]) -> io::Result<()> {
     match first {
         [ALERT, 3, 1..=4, ..] => Err(io::Error::new(
             io::ErrorKind::PermissionDenied,
-            "the other side speaks TLS, and this side does not: `ctl` needs --ca, and a node needs certificates in \
-             [security]",
+            "the other side speaks TLS, and this side does not: `ctl` needs --ca or --secret, and a node needs \
+             --secret or certificates",
         )),
         [HANDSHAKE, 3, 1..=4, ..] => {
-            log::warn!(from = tcp.peer(), "a caller speaks TLS, and this node has no certificates in [security]");
+            log::warn!(
+                from = tcp.peer(),
+                "a caller speaks TLS, and this node has no certificates in [security] and no --secret"
+            );
             Ok(())
         }
         _ => Ok(()),

@@ -6,6 +6,7 @@ use std::{
     io,
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
     os::fd::AsFd,
+    sync::Arc,
     time::Duration,
 };
 
@@ -13,8 +14,8 @@ use rustix::{io::Errno, net::sockopt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, lookup_host};
 
 use super::{
+    filter::{self, CallerFilter, Protocol},
     links::{Links, UNACKNOWLEDGED_MAX},
-    protected::{self, Protocol},
     stream::{RealStream, Tcp},
     tls::{Callers, Tls},
 };
@@ -37,7 +38,7 @@ pub struct RealListener {
     socket: TcpListener,
     protocol: Protocol,
     tls: Option<Tls>,
-    is_protected: bool,
+    filter: Option<Arc<dyn CallerFilter>>,
 }
 
 impl RealListener {
@@ -45,24 +46,27 @@ impl RealListener {
         address: &str,
         protocol: Protocol,
         tls: Option<Tls>,
-        is_protected: bool,
+        filter: Option<Arc<dyn CallerFilter>>,
     ) -> io::Result<Self> {
         if tls.as_ref().is_some_and(|tls| !tls.can_serve()) {
             return Err(io::Error::other(format!("cannot listen on {address}: this process has no certificate")));
         }
         let bound = bind_socket(address).await.and_then(|socket| socket.listen(BACKLOG));
         let socket = bound.map_err(|error| named(&format!("cannot listen on {address}"), error))?;
-        Ok(Self { socket, protocol, tls, is_protected })
+        Ok(Self { socket, protocol, tls, filter })
     }
 
-    /// The next connection that protected mode does not refuse.
+    /// The next connection that the filter admits.
     async fn admit(&self) -> io::Result<(TcpStream, SocketAddr)> {
         loop {
             let (stream, from) = self.socket.accept().await?;
-            if !self.is_protected || protected::is_private(from.ip()) {
-                return Ok((stream, from));
+            let Some(filter) = &self.filter else { return Ok((stream, from)) };
+            // A socket that is bound to `[::]` sees IPv4 addresses as `::ffff:a.b.c.d`.
+            let local = stream.local_addr()?.ip().to_canonical();
+            match filter.check(from.ip().to_canonical(), local, self.protocol == Protocol::Link) {
+                Ok(()) => return Ok((stream, from)),
+                Err(reason) => filter::refuse(stream, &reason, self.protocol),
             }
-            protected::refuse(stream, from.ip(), self.protocol);
         }
     }
 

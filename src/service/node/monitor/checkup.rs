@@ -41,7 +41,6 @@ impl<E: Env> Checkups<E> {
     pub fn answer(&self, ticket: u64, store: Option<StoreCheckup>) {
         let failures = self.context.network.failures();
         let notes = [
-            self.context.env.is_protected().then(|| Note::ProtectedMode.entry("")),
             self.context.config.volatile_data.map(|why| Note::VolatileData.entry(why)),
             self.context.status().why_no_writes().map(|why| Note::NoWritesYet.entry(&why)),
             self.context.status().is_stopping().then(|| Note::ShuttingDown.entry("")),
@@ -50,7 +49,7 @@ impl<E: Env> Checkups<E> {
             self.context.status().other_clusters().map(|others| Note::OtherClusters.entry(&others.what)),
             self.context.status().why_restore_waits().map(|why| Note::RestoreWaits.entry(&why)),
             self.ignored().map(|stores| Note::Ignores.entry(&stores)),
-            self.context.status().doubts().map(|doubts| Note::Doubt.entry(&doubts)),
+            self.doubts().map(|doubts| Note::Doubt.entry(&doubts)),
             self.context.config.is_alone().then(|| Note::Alone.entry("")),
             self.context.config.console_address().map(|address| Note::Console.entry(&address)),
         ];
@@ -69,6 +68,13 @@ impl<E: Env> Checkups<E> {
                 .map(|end| end.saturating_sub(self.context.env.unix_time())),
         };
         self.store.answer(ticket, Response::Checkup(Box::new(checkup)));
+    }
+
+    /// A refused caller may be a client that `security.trusted-networks` was meant to list.
+    fn doubts(&self) -> Option<String> {
+        let doubts =
+            Vec::from_iter(self.context.status().doubts().into_iter().chain(self.context.env.recent_refusals()));
+        (!doubts.is_empty()).then(|| doubts.join("; "))
     }
 
     fn ignored(&self) -> Option<String> {

@@ -33,7 +33,7 @@ pub(super) fn of_certificate(error: &CertificateError) -> String {
         }
         // All authorities of `matrixkv cert ca` have one name, so another one shows by its signature.
         CertificateError::UnknownIssuer | CertificateError::BadSignature => format!(
-            "{UNKNOWN_AUTHORITY}: security.ca-path or --ca has another one, or an intermediate certificate is missing"
+            "{UNKNOWN_AUTHORITY}: the secret, security.ca-path or --ca has another one, or an intermediate certificate is missing"
         ),
         CertificateError::NotValidForNameContext { .. } => format!("has the wrong name: {error}"),
         CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => WRONG_USAGE.into(),
@@ -68,9 +68,10 @@ pub(in crate::env::real) fn cause(error: &io::Error) -> Option<String> {
             Some(format!("the TLS certificate of the other side {}", of_certificate(error)))
         }
         Error::NoCertificatesPresented => Some("the other side shows no certificate, and this port demands one".into()),
-        Error::InvalidMessage(InvalidMessage::InvalidContentType | InvalidMessage::UnknownProtocolVersion) => {
-            Some("the other side does not speak TLS, and this side does: both need certificates, or neither".into())
-        }
+        Error::InvalidMessage(InvalidMessage::InvalidContentType | InvalidMessage::UnknownProtocolVersion) => Some(
+            "the other side does not speak TLS, and this side does: both need a secret or certificates, or neither"
+                .into(),
+        ),
         Error::AlertReceived(alert) => of_alert(*alert),
         _ => None,
     };

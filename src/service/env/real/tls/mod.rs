@@ -3,12 +3,14 @@
 //! A node's certificate is valid for both ends of a connection, a client's only for the dialling end. So the ports
 //! between nodes accept only certificates that may serve, and a client cannot pose as a node.
 //!
-//! The files are read again when one of them has changed. Open connections keep the certificates that they began with.
+//! A process reads its certificate from files, or issues it in memory from the cluster's secret. It does so again when a
+//! file has changed, and it renews an issued certificate daily. Open connections keep the certificates that they began with.
 //! No session is resumed: a resumed one shows no certificate, so it would let in one that has expired since.
 
 pub(super) mod cause;
 mod chain;
 pub(super) mod optional;
+mod pem_file;
 mod self_signed;
 pub(super) mod subject;
 
@@ -23,22 +25,28 @@ use std::{
 use rustls::{
     ClientConfig, Error, ServerConfig,
     client::Resumption,
-    pki_types::{
-        CertificateDer, PrivateKeyDer, ServerName,
-        pem::{self, PemObject},
-    },
+    pki_types::{CertificateDer, PrivateKeyDer, ServerName},
     server::{NoClientAuth, NoServerSessionStorage, ResolvesServerCert, danger::ClientCertVerifier},
     sign::{CertifiedKey, SingleCertAndKey},
 };
 use tokio_rustls::{Accept, TlsAcceptor, TlsConnector, TlsStream};
 
-pub use self::chain::{Authorities, names_host};
-use self::{optional::AnyCertificate, self_signed::SelfSigned};
+pub use self::{
+    chain::{Authorities, names_host},
+    pem_file::read_pem,
+};
+use self::{
+    optional::AnyCertificate,
+    pem_file::{certificates, named, private_key},
+    self_signed::SelfSigned,
+};
 use super::stream::Tcp;
 use crate::log;
 
 /// The interval at which the files are looked at.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
+/// An issued certificate is renewed when the wall clock has moved this far, in either direction.
+const RENEW_AFTER: Duration = Duration::from_hours(24);
 
 /// The files, in PEM.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -47,6 +55,20 @@ pub struct TlsFiles {
     pub ca: PathBuf,
     /// The certificate of this process, with intermediate ones, and its private key. A client may have none.
     pub own: Option<(PathBuf, PathBuf)>,
+}
+
+/// Issues the certificate of a process from the cluster's secret.
+pub trait IssueCertificate: std::fmt::Debug + Send + Sync {
+    /// A new certificate with its private key, signed with the key that the file `secret` has now.
+    fn issue(&self, secret: &Path) -> Result<(CertificateDer<'static>, PrivateKeyDer<'static>), String>;
+}
+
+/// The source of a process's certificates.
+#[derive(Debug)]
+struct Source {
+    files: TlsFiles,
+    /// If this is set, `files.ca` is a secret, and `files.own` is `None`.
+    issuer: Option<Box<dyn IssueCertificate>>,
 }
 
 /// The callers that a port accepts.
@@ -61,7 +83,7 @@ pub(super) enum Callers {
 /// The certificates of a process. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Tls {
-    files: Arc<TlsFiles>,
+    source: Arc<Source>,
     clients_need_certificate: bool,
     /// See [`Self::accepting_self_signed`].
     accepts_self_signed: bool,
@@ -74,6 +96,8 @@ pub struct Tls {
 #[derive(Debug)]
 struct Present {
     changed: Vec<Option<Stamp>>,
+    /// The wall clock at that time.
+    read_at: SystemTime,
     authorities: Arc<Authorities>,
     dial: Arc<ClientConfig>,
     serve: Option<Serve>,
@@ -104,7 +128,7 @@ impl Tls {
     /// Reads the files. The error names the one that is wrong. With `clients_need_certificate` every port asks for a
     /// certificate, otherwise only those between nodes do.
     pub fn read(files: TlsFiles, clients_need_certificate: bool) -> Result<Tls, String> {
-        Tls::with_hosts(files, clients_need_certificate, None)
+        Tls::with_hosts(Source { files, issuer: None }, clients_need_certificate, None)
     }
 
     /// As [`Self::read`], for a node that others dial at `addresses`. It fails if they would refuse its chain. A
@@ -113,19 +137,31 @@ impl Tls {
         let mut hosts: Vec<_> = addresses.iter().map(|address| host_of(address).to_owned()).collect();
         hosts.sort();
         hosts.dedup();
-        let tls = Tls::with_hosts(files, clients_need_certificate, Some(hosts.into()))?;
+        let tls = Tls::with_hosts(Source { files, issuer: None }, clients_need_certificate, Some(hosts.into()))?;
         tls.present().unnamed.iter().for_each(|host| log::warn!("{}", tls.lacks(host)));
         Ok(tls)
     }
 
-    fn with_hosts(
-        files: TlsFiles,
+    /// For a client that has the cluster's `secret`.
+    #[doc(hidden)]
+    pub fn issue(secret: PathBuf, issuer: Box<dyn IssueCertificate>) -> Result<Tls, String> {
+        Tls::with_hosts(Source::secret(secret, issuer), true, None)
+    }
+
+    /// As [`Self::issue`], for a node. The `issuer` must name the node's hosts.
+    #[doc(hidden)]
+    pub fn issue_for_node(
+        secret: PathBuf,
+        issuer: Box<dyn IssueCertificate>,
         clients_need_certificate: bool,
-        hosts: Option<Arc<[String]>>,
     ) -> Result<Tls, String> {
-        let present = Present::read(&files, clients_need_certificate, hosts.as_deref())?;
+        Tls::with_hosts(Source::secret(secret, issuer), clients_need_certificate, Some(Arc::default()))
+    }
+
+    fn with_hosts(source: Source, clients_need_certificate: bool, hosts: Option<Arc<[String]>>) -> Result<Tls, String> {
+        let present = Present::read(&source, clients_need_certificate, hosts.as_deref())?;
         let present = Arc::new(RwLock::new(present));
-        Ok(Tls { files: Arc::new(files), clients_need_certificate, accepts_self_signed: false, hosts, present })
+        Ok(Tls { source: Arc::new(source), clients_need_certificate, accepts_self_signed: false, hosts, present })
     }
 
     /// Also accepts a server that shows one of the authorities' own certificates, as clients of S3 do.
@@ -147,18 +183,20 @@ impl Tls {
         let mut reported_end = None;
         loop {
             tokio::time::sleep(LOOK_EVERY).await;
+            self.reload_if_changed();
             let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
             if let Some(end) = self.end().filter(|end| *end < now && reported_end != Some(*end)) {
                 reported_end = Some(end);
                 let date = cause::date(end);
                 log::error!("a certificate of this node's chain has expired at {date}: replace its file");
             }
-            self.reload_if_changed();
         }
     }
 
     fn reload_if_changed(&self) {
-        if changed(&self.files) == self.present().changed {
+        let clock_moved = self.present().read_at.elapsed().unwrap_or_else(|back| back.duration());
+        let is_due = self.source.issuer.is_some() && clock_moved >= RENEW_AFTER;
+        if !is_due && changed(&self.source.files) == self.present().changed {
             return;
         }
         match self.read_again() {
@@ -166,7 +204,7 @@ impl Tls {
                 let mut present = self.present.write().expect("no holder panics");
                 Arc::make_mut(&mut new.dial).alpn_protocols.clone_from(&present.dial.alpn_protocols);
                 *present = new;
-                log::info!(ca = %self.files.ca.display(), "new connections use the new certificate");
+                log::info!(ca = %self.source.files.ca.display(), "new connections use the new certificate");
             }
             // They may be half written, or become valid later. So they are read again at the next look.
             Err(error) => log::warn!("the old certificate stays in use: {error}"),
@@ -174,7 +212,7 @@ impl Tls {
     }
 
     fn read_again(&self) -> Result<Present, String> {
-        let mut new = Present::read(&self.files, self.clients_need_certificate, self.hosts.as_deref())?;
+        let mut new = Present::read(&self.source, self.clients_need_certificate, self.hosts.as_deref())?;
         if self.accepts_self_signed {
             new.accept_self_signed();
         }
@@ -183,8 +221,10 @@ impl Tls {
     }
 
     fn lacks(&self, host: &str) -> String {
-        let path = self.files.own.as_ref().map_or(&self.files.ca, |(cert, _)| cert);
-        named(path, format!("the certificate does not name {host}, so nodes that dial this node there refuse it"))
+        named(
+            self.source.paths().0,
+            format!("the certificate does not name {host}, so nodes that dial this node there refuse it"),
+        )
     }
 
     /// On a node: the earliest end of a certificate of the chain in use, as time since 1970.
@@ -207,7 +247,7 @@ impl Tls {
 
     /// Whether this process has a certificate, without which it can only dial.
     pub(super) fn can_serve(&self) -> bool {
-        self.files.own.is_some()
+        self.present().serve.is_some()
     }
 
     /// Begins the handshake with a caller. If that takes any certificate, its verifier comes too.
@@ -234,6 +274,27 @@ impl Tls {
     }
 }
 
+impl Source {
+    fn secret(secret: PathBuf, issuer: Box<dyn IssueCertificate>) -> Source {
+        Source { files: TlsFiles { ca: secret, own: None }, issuer: Some(issuer) }
+    }
+
+    /// The files that an error in the certificate or in the key of this process names.
+    fn paths(&self) -> (&Path, &Path) {
+        self.files.own.as_ref().map_or((&self.files.ca, &self.files.ca), |(cert, key)| (cert, key))
+    }
+
+    /// The certificate chain of this process and its key, if it has any.
+    fn own(&self) -> Result<Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>, String> {
+        if let Some(issuer) = &self.issuer {
+            let (certificate, key) = issuer.issue(&self.files.ca)?;
+            return Ok(Some((vec![certificate], key)));
+        }
+        let Some((cert, key)) = &self.files.own else { return Ok(None) };
+        Ok(Some((certificates(cert)?, private_key(key)?)))
+    }
+}
+
 fn changed(files: &TlsFiles) -> Vec<Option<Stamp>> {
     let stamp =
         |data: fs::Metadata| Stamp { inode: data.ino(), bytes: data.len(), changed: (data.ctime(), data.ctime_nsec()) };
@@ -247,18 +308,20 @@ fn host_of(address: &str) -> &str {
 
 impl Present {
     /// `hosts` are those of a node. A client's chain is not checked, since the nodes may trust other authorities.
-    fn read(files: &TlsFiles, clients_need_certificate: bool, hosts: Option<&[String]>) -> Result<Present, String> {
+    fn read(source: &Source, clients_need_certificate: bool, hosts: Option<&[String]>) -> Result<Present, String> {
+        let files = &source.files;
         let changed = changed(files);
+        let read_at = SystemTime::now();
         let authorities = Arc::new(Authorities::read(&files.ca)?);
         let dial = ClientConfig::builder_with_provider(authorities.provider.clone())
             .with_safe_default_protocol_versions()
             .map_err(|error| named(&files.ca, error))?
             .with_root_certificates(authorities.roots.clone());
-        let Some((cert, key_path)) = &files.own else {
+        let Some((chain, key)) = source.own()? else {
             let dial = without_resumption(dial.with_no_client_auth());
-            return Ok(Present { changed, authorities, dial, serve: None, end: None, unnamed: Vec::new() });
+            return Ok(Present { changed, read_at, authorities, dial, serve: None, end: None, unnamed: Vec::new() });
         };
-        let (chain, key) = (certificates(cert)?, private_key(key_path)?);
+        let (cert, key_path) = source.paths();
         let end = hosts.map(|_| authorities.check_node(&chain)).transpose().map_err(|why| named(cert, why))?;
         let unnamed = hosts.into_iter().flatten().filter(|host| !names_host(&chain[0], host)).cloned().collect();
         let of_pair = |error: Error| match error {
@@ -279,7 +342,7 @@ impl Present {
         with_http2.alpn_protocols = vec![b"h2".into(), b"http/1.1".into()];
         let serve =
             Some(Serve { for_nodes: serve(authorities.clone()), for_clients, for_http2_clients: with_http2.into() });
-        Ok(Present { changed, authorities, dial, serve, end, unnamed })
+        Ok(Present { changed, read_at, authorities, dial, serve, end, unnamed })
     }
 
     fn accept_self_signed(&mut self) {
@@ -309,41 +372,21 @@ fn without_resumption(mut config: ClientConfig) -> Arc<ClientConfig> {
     Arc::new(config)
 }
 
+impl TlsFiles {
+    /// The certificates in the file `ca`, as PEM. Keys and tokens in that file are left out.
+    #[doc(hidden)]
+    pub fn ca_pem(&self) -> Result<String, String> {
+        let sections = certificates(&self.ca)?.into_iter().map(|der| pem::Pem::new("CERTIFICATE", der.to_vec()));
+        Ok(pem::encode_many_config(
+            &Vec::from_iter(sections),
+            pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF),
+        ))
+    }
+}
+
 impl Authorities {
     /// The authorities of a file. The error names it.
     pub fn read(path: &Path) -> Result<Authorities, String> {
         Authorities::new(certificates(path)?).map_err(|why| named(path, why))
     }
-}
-
-/// The text of a file. Editors on Windows begin it with a mark, which would hide the first certificate.
-fn pem_text(path: &Path) -> Result<Vec<u8>, String> {
-    let bytes = fs::read(path).map_err(|error| named(path, error))?;
-    Ok(String::from_utf8_lossy(&bytes).replace('\u{feff}', "").into_bytes())
-}
-
-fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    match CertificateDer::pem_slice_iter(&pem_text(path)?).collect::<Result<Vec<_>, _>>() {
-        Ok(found) if found.is_empty() => Err(named(path, "there is no certificate in it in PEM format")),
-        read => read.map_err(|error| malformed(path, error)),
-    }
-}
-
-fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, String> {
-    PrivateKeyDer::from_pem_slice(&pem_text(path)?).map_err(|error| match error {
-        pem::Error::NoItemsFound => named(path, "there is no private key in it in PEM format and without a password"),
-        other => malformed(path, other),
-    })
-}
-
-fn malformed(path: &Path, error: pem::Error) -> String {
-    match error {
-        pem::Error::MissingSectionEnd { .. } => named(path, "it is cut off: an END line is missing"),
-        pem::Error::IllegalSectionStart { .. } => named(path, "it has a BEGIN line that is not valid PEM"),
-        other => named(path, format!("it is not valid PEM: {other}")),
-    }
-}
-
-fn named(path: &Path, error: impl std::fmt::Display) -> String {
-    format!("{}: {error}", path.display())
 }

@@ -1,9 +1,9 @@
-//! Protected mode: the ports of a node without certificates take callers from loopback and private addresses only.
+//! The ports of a node without TLS admit callers by their addresses.
 //!
-//! The listener itself refuses the others, so none of their bytes reach a parser, and they count against no limit of
-//! connections. A caller gets the reason in the protocol of the port.
+//! The listener itself refuses a caller, so none of its bytes reach a parser, and it counts against no limit of
+//! connections. The caller gets the reason in the protocol of the port.
 
-use std::{io::Write, net::IpAddr, time::Duration};
+use std::{fmt, io::Write, net::IpAddr, time::Duration};
 
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt, copy, sink},
@@ -30,25 +30,22 @@ pub(super) enum Protocol {
     Link,
 }
 
-/// Whether `address` is a loopback, private (RFC 1918, RFC 4193) or link-local one.
-pub(super) fn is_private(address: IpAddr) -> bool {
-    // A socket that is bound to `[::]` sees callers of IPv4 as `::ffff:a.b.c.d`.
-    match address.to_canonical() {
-        IpAddr::V4(address) => address.is_loopback() || address.is_private() || address.is_link_local(),
-        IpAddr::V6(address) => address.is_loopback() || address.is_unique_local() || address.is_unicast_link_local(),
-    }
+/// Decides which addresses may connect. All addresses are in canonical form.
+pub trait CallerFilter: fmt::Debug + Send + Sync {
+    /// Refuses a `caller` that may not connect to this node's address `local`. The error is the reason for the caller.
+    fn check(&self, caller: IpAddr, local: IpAddr, is_peer_port: bool) -> Result<(), String>;
+
+    /// Whether `caller` is in a network of the container that this node runs in, and is not the host of that network.
+    fn is_container(&self, caller: IpAddr) -> bool;
+
+    /// A sentence about the callers that were refused lately, for `ctl status`.
+    fn recent_refusals(&self) -> Option<String>;
 }
 
-/// Sends the reason to the caller at `from`, and closes the connection. Returns at once.
-pub(super) fn refuse(mut stream: TcpStream, from: IpAddr, protocol: Protocol) {
-    let reason = format!(
-        "this node is in protected mode: it takes connections from loopback and private addresses only, and {} is \
-         neither. Nothing was done. To admit other addresses, give the node certificates (docs/security.md), or set \
-         insecure = true in [security]",
-        from.to_canonical()
-    );
+/// Sends the reason to the caller, and closes the connection. Returns at once.
+pub(super) fn refuse(mut stream: TcpStream, reason: &str, protocol: Protocol) {
     log::warn!("a connection is refused: {reason}");
-    let refusal = protocol.refusal(&reason);
+    let refusal = protocol.refusal(reason);
     let Ok(permit) = WAITING.try_acquire() else {
         // The socket does not block, and its empty buffer takes the whole refusal.
         let _ = stream.into_std().and_then(|mut stream| stream.write_all(&refusal));
@@ -82,24 +79,6 @@ impl Protocol {
                 let mut frame = Vec::new();
                 put_refusal(&mut frame, reason);
                 frame
-            }
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_private_ranges_end_where_the_standards_say() {
-        let private = "127.0.0.1 127.255.255.255 10.0.0.0 10.255.255.255 172.16.0.0 172.31.255.255 192.168.0.1 \
-                       169.254.0.1 ::1 fc00::1 fdff::1 fe80::1 febf::1 ::ffff:127.0.0.1 ::ffff:10.1.2.3";
-        let public = "9.255.255.255 11.0.0.0 172.15.255.255 172.32.0.0 192.169.0.1 100.64.0.1 203.0.113.7 0.0.0.0 :: \
-                      2001:db8::1 fbff::1 fe00::1 fec0::1 ::ffff:203.0.113.7 ::10.1.2.3 64:ff9b::10.1.2.3 2002:a01:203::";
-        for (addresses, expected) in [(private, true), (public, false)] {
-            for address in addresses.split(' ') {
-                assert_eq!(is_private(address.parse().unwrap()), expected, "{address}");
             }
         }
     }

@@ -1,0 +1,133 @@
+//! A cluster's certificate authority (CA), which signs the certificates of nodes and clients.
+
+use std::{collections::BTreeSet, ops::Range, path::Path};
+
+use rcgen::{
+    BasicConstraints, Certificate, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
+    KeyUsagePurpose,
+};
+use rustls::pki_types::{CertificateDer, ServerName};
+use time::{Duration, OffsetDateTime};
+
+use crate::env::real::{Authorities, names_host};
+
+/// The name of every authority. Their keys tell them apart.
+pub const AUTHORITY_NAME: &str = "MatrixKV CA";
+
+/// A certificate that a process issues for itself is valid for this time before and after the present, so that a wrong
+/// clock cuts no node off. The certificate of an authority begins as early.
+pub const CLOCK_TOLERANCE: Duration = Duration::days(180);
+const AUTHORITY_LIFETIME: Duration = Duration::days(3650);
+
+/// The holder of a certificate.
+#[derive(Debug)]
+pub struct Subject {
+    /// The common name. At etcd's port it names a user.
+    pub name: String,
+    /// The names and addresses of a node. A client has none.
+    pub hosts: Vec<String>,
+}
+
+impl Subject {
+    /// A node that has a secret. Its name has a space, so that it is the name of no user.
+    pub fn node(mut hosts: BTreeSet<String>) -> Subject {
+        hosts.extend(["localhost", "127.0.0.1", "::1"].map(String::from));
+        // Nobody can dial the others with TLS, such as the id of a container that has only digits.
+        hosts.retain(|host| ServerName::try_from(host.as_str()).is_ok());
+        Subject { name: "MatrixKV node".into(), hosts: hosts.into_iter().collect() }
+    }
+
+    /// A `ctl` that has a secret.
+    pub fn ctl() -> Subject {
+        Subject { name: "MatrixKV ctl".into(), hosts: Vec::new() }
+    }
+}
+
+/// A new certificate, and its private key.
+pub struct Issued {
+    pub certificate: Certificate,
+    pub key: KeyPair,
+}
+
+/// Creates the certificate and the key of a new authority.
+pub fn create() -> Result<Issued, String> {
+    let key = KeyPair::generate().map_err(not_issued)?;
+    let certificate = authority_params()?.self_signed(&key).map_err(not_issued)?;
+    Ok(Issued { certificate, key })
+}
+
+/// Signs a certificate for `subject` with `authority_key`, and checks it against the certificates in the file `ca` as
+/// its peers will.
+pub fn issue(
+    ca: &Path,
+    authority_key: &KeyPair,
+    subject: &Subject,
+    validity: Range<OffsetDateTime>,
+) -> Result<Issued, String> {
+    let authorities = Authorities::read(ca)?;
+    let mut params = params(&subject.name, subject.hosts.clone(), validity)?;
+    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    if !subject.hosts.is_empty() {
+        params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
+    }
+    params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
+    // openssl refuses a certificate that names its authority's key by another identifier than the authority does.
+    let identifier = authority_params()?.key_identifier(authority_key);
+    let has_identifier = |ca: &CertificateDer| ca.windows(identifier.len()).any(|bytes| bytes == identifier);
+    params.use_authority_key_identifier_extension = authorities.certificates().iter().any(has_identifier);
+
+    let key = KeyPair::generate().map_err(not_issued)?;
+    let certificate = params.signed_by(&key, &Issuer::new(authority_params()?, authority_key)).map_err(not_issued)?;
+    verify(ca, &authorities, certificate.der(), &subject.hosts).map_err(not_issued)?;
+    Ok(Issued { certificate, key })
+}
+
+/// Checks a new certificate against the `authorities` of the file `ca`. The certificate of a node has `hosts`.
+pub fn verify(
+    ca: &Path,
+    authorities: &Authorities,
+    certificate: &CertificateDer,
+    hosts: &[String],
+) -> Result<(), String> {
+    let is_named = |host: &&String| names_host(certificate, &host.replacen("*.", "any.", 1));
+    if let Some(host) = hosts.iter().find(|host| !is_named(host)) {
+        return Err(format!("{host:?} is no host name or IP address; write it without a port and without brackets"));
+    }
+    let chain = std::slice::from_ref(certificate);
+    let checked = if hosts.is_empty() { authorities.check_client(chain) } else { authorities.check_node(chain) };
+    let end = checked.map_err(|why| {
+        format!(
+            "{} would not verify it. Either the CA's key does not fit that file, or `matrixkv cert ca` has not made this \
+             authority: then sign with the tool that has. The check found: {why}",
+            ca.display()
+        )
+    })?;
+    if i128::from(end.as_secs()) < OffsetDateTime::now_utc().unix_timestamp().into() {
+        return Err(format!(
+            "the authority in {} has expired; docs/security.md has the steps to another",
+            ca.display()
+        ));
+    }
+    Ok(())
+}
+
+fn authority_params() -> Result<CertificateParams, String> {
+    let now = OffsetDateTime::now_utc();
+    let mut params = params(AUTHORITY_NAME, Vec::new(), now - CLOCK_TOLERANCE..now + AUTHORITY_LIFETIME)?;
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    Ok(params)
+}
+
+fn params(name: &str, hosts: Vec<String>, validity: Range<OffsetDateTime>) -> Result<CertificateParams, String> {
+    let mut params = CertificateParams::new(hosts).map_err(not_issued)?;
+    params.distinguished_name.push(DnType::CommonName, name);
+    // A clock may boot with 1970, and webpki refuses earlier dates.
+    params.not_before = validity.start.max(OffsetDateTime::UNIX_EPOCH);
+    params.not_after = validity.end;
+    Ok(params)
+}
+
+fn not_issued(why: impl std::fmt::Display) -> String {
+    format!("no certificate is made: {why}")
+}

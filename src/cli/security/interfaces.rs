@@ -1,0 +1,90 @@
+//! Asks the kernel for the addresses of this machine, and for the kinds of their interfaces. This needs no capability.
+
+use std::{io, os::fd::OwnedFd};
+
+use ipnet::IpNet;
+use netlink_packet_core::{Emitable, NLM_F_DUMP, NLM_F_REQUEST, NetlinkHeader, NetlinkMessage, NetlinkPayload};
+use netlink_packet_route::{
+    RouteNetlinkMessage,
+    address::{AddressAttribute, AddressMessage},
+    link::{InfoKind, LinkAttribute, LinkInfo, LinkMessage},
+};
+
+use crate::env::real::os::route_socket;
+
+/// The kernel puts at most 32 kB of a dump into one datagram.
+const DATAGRAM_BYTES: usize = 64 << 10;
+
+/// An address of this machine.
+#[derive(Debug)]
+pub(super) struct InterfaceAddress {
+    /// The address, with the prefix length of its subnet.
+    pub network: IpNet,
+    pub is_veth: bool,
+}
+
+pub(super) fn addresses() -> io::Result<Vec<InterfaceAddress>> {
+    let socket = route_socket()?;
+    let mut veths = Vec::new();
+    for message in dump(&socket, RouteNetlinkMessage::GetLink(LinkMessage::default()))? {
+        if let RouteNetlinkMessage::NewLink(link) = message
+            && is_veth(&link)
+        {
+            veths.push(link.header.index);
+        }
+    }
+    let mut addresses = Vec::new();
+    for message in dump(&socket, RouteNetlinkMessage::GetAddress(AddressMessage::default()))? {
+        if let RouteNetlinkMessage::NewAddress(address) = message
+            && let Some(network) = network(&address)
+        {
+            addresses.push(InterfaceAddress { network, is_veth: veths.contains(&address.header.index) });
+        }
+    }
+    Ok(addresses)
+}
+
+fn is_veth(link: &LinkMessage) -> bool {
+    link.attributes.iter().any(|attribute| {
+        matches!(attribute, LinkAttribute::LinkInfo(info) if info.contains(&LinkInfo::Kind(InfoKind::Veth)))
+    })
+}
+
+/// On a point-to-point link `Address` is the other end, and `Local` is this one. Elsewhere IPv6 has only `Address`.
+fn network(message: &AddressMessage) -> Option<IpNet> {
+    let mut own = None;
+    for attribute in &message.attributes {
+        match attribute {
+            AddressAttribute::Local(address) => own = Some(*address),
+            AddressAttribute::Address(address) => own = own.or(Some(*address)),
+            _ => {}
+        }
+    }
+    IpNet::new(own?, message.header.prefix_len).ok()
+}
+
+/// Sends `request`, and collects all messages of the response.
+fn dump(socket: &OwnedFd, request: RouteNetlinkMessage) -> io::Result<Vec<RouteNetlinkMessage>> {
+    let mut request = NetlinkMessage::new(NetlinkHeader::default(), request.into());
+    request.header.flags = NLM_F_DUMP | NLM_F_REQUEST;
+    let mut bytes = Vec::new();
+    request.emit(&mut bytes).map_err(io::Error::other)?;
+    rustix::io::write(socket, &bytes)?;
+
+    let mut messages = Vec::new();
+    let mut datagram = vec![0; DATAGRAM_BYTES];
+    loop {
+        let length = rustix::io::retry_on_intr(|| rustix::io::read(socket, &mut datagram[..]))?;
+        let mut rest = &datagram[..length];
+        while !rest.is_empty() {
+            let message = NetlinkMessage::<RouteNetlinkMessage>::deserialize(rest).map_err(io::Error::other)?;
+            rest = rest.get((message.header.length as usize).next_multiple_of(4)..).unwrap_or_default();
+            match message.payload {
+                NetlinkPayload::InnerMessage(message) => messages.push(message),
+                NetlinkPayload::Done(_) => return Ok(messages),
+                NetlinkPayload::Error(error) => return Err(error.to_io()),
+                _ => {}
+            }
+        }
+    }
+}

@@ -1,0 +1,136 @@
+//! Decides who may connect to a node: holders of a certificate or a token if it has TLS, and otherwise callers from
+//! trusted addresses. `docs/security.md` has the table, and `tests/cluster/admitted.rs` tests each of its cells.
+
+pub mod authority;
+mod interfaces;
+pub mod secret;
+mod trust;
+
+use std::{net::IpAddr, sync::Arc};
+
+use futures_util::future::join_all;
+use ring::digest::{SHA256, digest};
+
+use self::{authority::Subject, secret::Secret, trust::TrustedCallers};
+use super::own_address::resolve;
+use crate::{
+    config::{Config, IN_IMAGE, SecurityConfig},
+    env::real::{CallerFilter, Tls, TlsFiles},
+};
+
+const REMEDIES: &str = "Start all nodes with --secret FILE, or set security.trusted-networks. `matrixkv secret FILE` \
+                        writes a secret. A trusted network, as in MATRIXKV_SECURITY_TRUSTED_NETWORKS=10.0.0.0/24, lets \
+                        each of its hosts read and write all data";
+
+/// What protects the ports of a node.
+#[derive(Default)]
+pub struct Protection {
+    pub tls: Option<Tls>,
+    pub filter: Option<Arc<dyn CallerFilter>>,
+    /// A line for the log, if other machines can connect without a credential.
+    pub warning: Option<String>,
+}
+
+/// Reads the secret or the certificates of a node, and completes `config` from the secret. Fails if strangers could reach
+/// the data. `config.http_address` must be set.
+pub async fn protect(config: &mut Config) -> Result<Protection, String> {
+    let tls = read_tls(config)?;
+    let security = &config.security;
+    if tls.is_some() && (security.client_cert_auth || security.token_auth) {
+        return Ok(Protection { tls, ..Protection::default() });
+    }
+    let exposed = exposed_ports(config).await;
+    let is_exposed = !exposed.is_empty();
+    let risk = format!("anyone who reaches its ports ({}) can read and write all data", exposed.join(", "));
+    if security.insecure {
+        return Ok(Protection {
+            tls,
+            filter: None,
+            warning: is_exposed.then(|| format!("this node is insecure: {risk}")),
+        });
+    }
+    if tls.is_some() {
+        if is_exposed {
+            return Err(format!("{risk}. Set client-cert-auth, token-auth or insecure to true in [security]"));
+        }
+        return Ok(Protection { tls, ..Protection::default() });
+    }
+
+    // A pod's network is shared by all pods of the cluster, whoever runs them.
+    let is_in_container = std::env::var(IN_IMAGE).is_ok_and(|value| value == "true")
+        && std::env::var_os("KUBERNETES_SERVICE_HOST").is_none();
+    if is_exposed && !is_in_container && security.trusted_networks.is_empty() {
+        return Err(format!(
+            "this node has no credentials, and its {} is not a loopback address. {REMEDIES}",
+            exposed[0]
+        ));
+    }
+    let callers = TrustedCallers::new(security.trusted_networks.clone(), is_in_container);
+    if is_exposed {
+        check_peers(config, &callers).await?;
+    }
+    let warning = is_exposed.then(|| format!("this node has no credentials for TLS, so it admits only {callers}"));
+    Ok(Protection { tls: None, filter: Some(Arc::new(callers)), warning })
+}
+
+/// The keys of the ports that other machines can reach, and at which a caller needs no node certificate.
+async fn exposed_ports(config: &Config) -> Vec<&'static str> {
+    let is_for_clients =
+        |key: &str| ["--addr", "redis.addr", "etcd.addr", "prophet.embed-etcd.client-urls"].contains(&key);
+    let mut ports = config.bound_addresses();
+    ports.extend(config.http_address.as_deref().map(|address| ("--addr", address)));
+    // The port for monitoring shows no key.
+    ports.retain(|(key, _)| *key != "monitor.addr" && (!config.security.has_tls() || is_for_clients(key)));
+    let resolved = join_all(ports.iter().map(|(_, address)| resolve(address))).await;
+    // A name that does not resolve now may resolve to any address when the node binds it.
+    let is_local =
+        |addresses: &[IpAddr]| !addresses.is_empty() && addresses.iter().all(|ip| ip.to_canonical().is_loopback());
+    ports.iter().zip(resolved).filter(|(_, addresses)| !is_local(addresses)).map(|((key, _), _)| *key).collect()
+}
+
+/// Fails if this node would refuse itself or a peer. It would otherwise pass its health check, and a rolling upgrade would
+/// go on until the cluster has fallen apart.
+async fn check_peers(config: &Config, callers: &TrustedCallers) -> Result<(), String> {
+    let mut peers = vec![config.addr_advertise_raft.clone()];
+    peers.extend(config.join_addresses());
+    peers.extend(config.external_addresses());
+    let resolved = join_all(peers.iter().map(|peer| resolve(peer))).await;
+    // A peer that has not started yet may have no address.
+    for (peer, addresses) in peers.iter().zip(resolved) {
+        if let Some(address) = addresses.first()
+            && !addresses.iter().any(|ip| callers.admits(ip.to_canonical(), true))
+        {
+            return Err(format!(
+                "this node has no credentials, and would refuse the node {peer} at {address}. {REMEDIES}"
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// The TLS of a node that has a secret or certificates. The token of a secret becomes a part of `config`.
+pub fn read_tls(config: &mut Config) -> Result<Option<Tls>, String> {
+    if let Some(path) = config.security.secret_path.clone() {
+        if let Some(token) = Secret::read(&path)?.token {
+            let hash = digest(&SHA256, token.as_bytes());
+            config.security.set_first_admin(hash.as_ref().try_into().expect("SHA-256 has 32 bytes"));
+        }
+        let subject = Box::new(Subject::node(config.own_hosts()));
+        return Tls::issue_for_node(path, subject, config.security.client_cert_auth).map(Some);
+    }
+    let SecurityConfig { ca_path: Some(ca), cert_path: Some(cert), key_path: Some(key), client_cert_auth, .. } =
+        &config.security
+    else {
+        return Ok(None);
+    };
+    let files = TlsFiles { ca: ca.clone(), own: Some((cert.clone(), key.clone())) };
+    let mut addresses = vec![config.addr_advertise_raft.clone(), config.addr_advertise_client.clone()];
+    if config.prophet.prophet_node {
+        addresses.extend([
+            config.prophet.rpc_advertise_addr.clone(),
+            config.peer_address(),
+            config.client_url_address(),
+        ]);
+    }
+    Tls::read_for_node(files, *client_cert_auth, &Vec::from_iter(addresses.iter().map(String::as_str))).map(Some)
+}

@@ -1,0 +1,140 @@
+//! The addresses that a node without TLS admits.
+
+use std::{
+    collections::BTreeMap,
+    fmt,
+    net::{IpAddr, Ipv4Addr},
+    sync::{Arc, Mutex},
+    time::{Duration, Instant},
+};
+
+use ipnet::IpNet;
+
+use super::interfaces::{self, InterfaceAddress};
+use crate::env::real::CallerFilter;
+
+/// The address from which Docker Desktop passes on a connection to a published port.
+const DOCKER_DESKTOP: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 168, 65, 1));
+/// `docker network connect` adds interfaces while a node runs, so the list is read again when it is older than this.
+const INTERFACES_MAX_AGE: Duration = Duration::from_millis(100);
+/// The time for which `ctl status` names a refused caller.
+const REFUSAL_MAX_AGE: Duration = Duration::from_mins(10);
+/// The number of refused callers that it names.
+const REFUSALS_MAX: usize = 32;
+
+/// This machine, the networks of `security.trusted-networks`, and in our image the container's own networks.
+#[derive(Debug)]
+pub(super) struct TrustedCallers {
+    networks: Vec<IpNet>,
+    is_in_container: bool,
+    /// The addresses of this machine, and when they were read.
+    interfaces: Mutex<Option<(Instant, Arc<[InterfaceAddress]>)>>,
+    /// The last refusal of each private address.
+    refusals: Mutex<BTreeMap<IpAddr, Instant>>,
+}
+
+impl TrustedCallers {
+    pub fn new(networks: Vec<IpNet>, is_in_container: bool) -> TrustedCallers {
+        TrustedCallers { networks, is_in_container, interfaces: Mutex::default(), refusals: Mutex::default() }
+    }
+
+    /// Whether `caller` may connect to a port between nodes, or else to one for clients.
+    pub fn admits(&self, caller: IpAddr, is_peer_port: bool) -> bool {
+        if caller.is_loopback() || self.networks.iter().any(|network| network.contains(&caller)) {
+            return true;
+        }
+        if self.interfaces().iter().any(|own| own.network.addr() == caller) {
+            return true;
+        }
+        if caller == DOCKER_DESKTOP && !is_peer_port && !self.container_networks().is_empty() {
+            return true;
+        }
+        self.container_network_of(caller).is_some()
+    }
+
+    /// Bridge and overlay networks give a container a `veth` interface. The host's network, macvlan and rootless Podman
+    /// give it another kind, whose subnet is the LAN.
+    fn container_networks(&self) -> Vec<IpNet> {
+        if !self.is_in_container {
+            return Vec::new();
+        }
+        let interfaces = self.interfaces();
+        let own = interfaces.iter().filter(|own| own.is_veth && is_private(own.network.addr()));
+        own.map(|own| own.network.trunc()).collect()
+    }
+
+    fn container_network_of(&self, caller: IpAddr) -> Option<IpNet> {
+        self.container_networks().into_iter().find(|network| network.contains(&caller) && is_private(caller))
+    }
+
+    /// If the kernel does not answer, the list is empty, and fewer callers are admitted.
+    fn interfaces(&self) -> Arc<[InterfaceAddress]> {
+        let mut cached = self.interfaces.lock().expect("no holder panics");
+        cached.take_if(|(read_at, _)| read_at.elapsed() > INTERFACES_MAX_AGE);
+        let (_, addresses) = cached.get_or_insert_with(|| {
+            let listed = interfaces::addresses().inspect_err(|error| {
+                if self.is_in_container {
+                    tracing::warn!("the container's networks cannot be listed, so their callers are refused: {error}");
+                }
+            });
+            (Instant::now(), listed.unwrap_or_default().into())
+        });
+        addresses.clone()
+    }
+
+    /// Public addresses are left out, since scanners would crowd out the cluster's own clients.
+    fn record_refusal(&self, caller: IpAddr) {
+        let mut refusals = self.refusals.lock().expect("no holder panics");
+        refusals.retain(|known, at| *known != caller && at.elapsed() < REFUSAL_MAX_AGE);
+        if is_private(caller) && refusals.len() < REFUSALS_MAX {
+            refusals.insert(caller, Instant::now());
+        }
+    }
+}
+
+impl CallerFilter for TrustedCallers {
+    fn check(&self, caller: IpAddr, local: IpAddr, is_peer_port: bool) -> Result<(), String> {
+        if caller == local || self.admits(caller, is_peer_port) {
+            return Ok(());
+        }
+        self.record_refusal(caller);
+        Err(format!(
+            "this node has no credentials, and does not trust the address {caller}. Nothing was done. To admit it, start \
+             the nodes with --secret, or add it to security.trusted-networks"
+        ))
+    }
+
+    fn is_container(&self, caller: IpAddr) -> bool {
+        // Docker gives its host the first address. The routing table names it for only one of several networks.
+        let first_host = |network: IpNet| network.hosts().find(|host| *host != network.network());
+        self.container_network_of(caller).is_some_and(|network| first_host(network) != Some(caller))
+    }
+
+    fn recent_refusals(&self) -> Option<String> {
+        let refusals = self.refusals.lock().expect("no holder panics");
+        let recent = refusals.iter().filter(|(_, at)| at.elapsed() < REFUSAL_MAX_AGE);
+        let callers = Vec::from_iter(recent.map(|(caller, _)| caller.to_string())).join(", ");
+        (!callers.is_empty()).then(|| {
+            format!("connections from {callers} were refused in the last ten minutes; security.trusted-networks can admit them")
+        })
+    }
+}
+
+impl fmt::Display for TrustedCallers {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(if self.is_in_container { "this container" } else { "this machine" })?;
+        for network in self.container_networks().iter().chain(&self.networks) {
+            write!(f, ", {network}")?;
+        }
+        Ok(())
+    }
+}
+
+/// RFC 1918 and RFC 4193. Link-local addresses do not count: every interface has the subnet fe80::/64, also the `veth`
+/// interfaces of Docker's host, so a container in the host's network would admit the LAN.
+fn is_private(address: IpAddr) -> bool {
+    match address {
+        IpAddr::V4(address) => address.is_private(),
+        IpAddr::V6(address) => address.is_unique_local(),
+    }
+}

@@ -1,0 +1,76 @@
+//! Reads certificates and private keys from PEM files. Each error names its file.
+
+use std::{
+    fmt,
+    fs::{self, File},
+    io::{self, Read},
+    os::unix::fs::MetadataExt,
+    path::Path,
+};
+
+use rustls::pki_types::{
+    CertificateDer, PrivateKeyDer,
+    pem::{self, PemObject},
+};
+
+/// The longest file. A system's list of all public authorities has less than one megabyte.
+const FILE_BYTES_MAX: u64 = 16 << 20;
+
+/// The text of a file, without the byte order marks that would hide the line after them.
+pub fn read_pem(path: &Path) -> Result<Vec<u8>, String> {
+    let mut bytes = Vec::new();
+    let read = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
+    if read.map_err(|error| unreadable(path, &error))? as u64 > FILE_BYTES_MAX {
+        return Err(named(path, format!("a PEM file may have at most {}MB", FILE_BYTES_MAX >> 20)));
+    }
+    Ok(String::from_utf8_lossy(&bytes).replace('\u{feff}', "").into_bytes())
+}
+
+/// Explains the two errors that are usual for a file that is mounted into a container.
+fn unreadable(path: &Path, error: &io::Error) -> String {
+    let hint = match (error.kind(), fs::metadata(path)) {
+        (io::ErrorKind::IsADirectory, _) => {
+            ". Docker creates a directory if the file that it is told to mount does not exist".into()
+        }
+        (io::ErrorKind::PermissionDenied, Ok(file)) => format!(
+            ". This process runs as user {}, and the file has the owner {}:{} and the mode {:04o}. Make that user its \
+             owner, or give it the mode 0644 and keep it in a directory of mode 0700 outside the container",
+            rustix::process::geteuid().as_raw(),
+            file.uid(),
+            file.gid(),
+            file.mode() & 0o7777
+        ),
+        (io::ErrorKind::PermissionDenied, Err(_)) => format!(
+            ". This process runs as user {}, who cannot enter the file's directory",
+            rustix::process::geteuid().as_raw()
+        ),
+        _ => String::new(),
+    };
+    named(path, format!("{error}{hint}"))
+}
+
+pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
+    match CertificateDer::pem_slice_iter(&read_pem(path)?).collect::<Result<Vec<_>, _>>() {
+        Ok(found) if found.is_empty() => Err(named(path, "there is no certificate in it in PEM format")),
+        read => read.map_err(|error| malformed(path, error)),
+    }
+}
+
+pub(super) fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, String> {
+    PrivateKeyDer::from_pem_slice(&read_pem(path)?).map_err(|error| match error {
+        pem::Error::NoItemsFound => named(path, "there is no private key in it in PEM format and without a password"),
+        other => malformed(path, other),
+    })
+}
+
+fn malformed(path: &Path, error: pem::Error) -> String {
+    match error {
+        pem::Error::MissingSectionEnd { .. } => named(path, "it is cut off: an END line is missing"),
+        pem::Error::IllegalSectionStart { .. } => named(path, "it has a BEGIN line that is not valid PEM"),
+        other => named(path, format!("it is not valid PEM: {other}")),
+    }
+}
+
+pub(super) fn named(path: &Path, error: impl fmt::Display) -> String {
+    format!("{}: {error}", path.display())
+}
