@@ -35,7 +35,7 @@ const OTHER_VALUES: &[(&str, &str)] = &[
     ("etcd.addr", r#""127.0.0.1:2479""#),
     ("etcd.advertise-addr", "\"node0:7000\"\netcd.addr = \"127.0.0.1:2479\""),
     ("etcd.auto-compaction-retention", r#""5m""#),
-    ("etcd.lease-checkpoints", "true"),
+    ("etcd.lease-checkpoints", "false"),
     ("etcd.reported-version", r#""3.6.0""#),
     ("monitor.addr", r#""127.0.0.1:9464""#),
     ("security.secret-path", r#""cluster.secret""#),
@@ -188,7 +188,7 @@ fn the_defaults_are_those_of_the_specification() {
     let config = Config::default();
     assert_eq!(config.addr_raft, "127.0.0.1:20001");
     assert_eq!(config.addr_advertise_raft, "127.0.0.1:20001");
-    assert_eq!(config.dir_data, Path::new("/tmp/matrixkv"));
+    assert_eq!(config.dir_data, Path::new(""));
     assert_eq!(config.capacity, None);
     assert_eq!(config.raft.tick_interval, Duration::from_millis(100));
     assert_eq!(config.raft.max_entry_bytes, 10 * 1_048_576);
@@ -291,8 +291,7 @@ fn units_are_read_as_people_write_them() {
     let config = accepted("raft.max-entry-bytes = '2.5MB'\ncapacity = '3Gi'\nlimits.request-deadline = '9S'");
     assert_eq!((config.raft.max_entry_bytes, config.capacity), (5 << 19, Some(3 << 30)));
     assert_eq!(config.limits.request_deadline, seconds(9));
-    let (config, warnings) = read("replication.max-peer-down-time = '2M'").unwrap();
-    assert!(config.cluster.max_peer_down_time > seconds(60 * 86_400) && warnings[0].is_mistake());
+    assert!(refused("replication.max-peer-down-time = '2M'").contains("minutes or months"));
     assert!(refused("limits.request-deadline = '2M'").contains("minutes or months"));
 }
 
@@ -380,7 +379,7 @@ fn a_missing_file_says_how_to_get_one() {
 fn the_default_file_is_the_default_and_passes_its_own_check() {
     let text = default_toml();
     let (config, warnings) = Config::parse(&text, "default").unwrap();
-    let default = accepted("");
+    let default = accepted("dir-data = \"./matrixkv-data\"");
     // It names every key, and by that those of the cluster too.
     assert_eq!(Config { cluster_keys: default.cluster_keys.clone(), ..config }, default);
     assert_eq!(warnings, []);

@@ -39,7 +39,7 @@ pub fn search(seed: u64) -> Result<(), String> {
         seed,
         round_trip: rng.duration(millis(2), millis(60)),
         version: if rng.chance(0.8) { ClusterVersion::BUILD } else { ClusterVersion::ETCD_MOVES },
-        config: if rng.chance(0.5) { "etcd.lease-checkpoints = true" } else { "" },
+        config: if rng.chance(0.5) { "" } else { "etcd.lease-checkpoints = false" },
         thresholds: SMALL.into_iter().filter(|_| rng.chance(0.3)).collect(),
     };
     simulate(setup, async |cluster| {

@@ -96,7 +96,7 @@ configuration! {
         /// the address at which other nodes reach addr-client
         addr_advertise_client: String = "addr-advertise-client", SameAs("addr-client"), Address;
         /// where data is kept; capacity and free space of its disk are reported to Prophet
-        dir_data: PathBuf = "dir-data", Value(r#""/tmp/matrixkv""#), Directory;
+        dir_data: PathBuf = "dir-data", Found("none, or /data/matrixkv in the image"), Directory;
         /// labels of this store, such as its zone, for the placement of replicas
         labels: Vec<(String, String)> = "labels", Value("[]"), Labels;
         /// what to report to Prophet instead of the disk's size
@@ -128,7 +128,7 @@ configuration! {
         /// only clients compact
         etcd_retention: Duration = "etcd.auto-compaction-retention", Value(r#""1h""#), Duration(0, 24 * 366 * HOUR);
         /// store the time that long leases have left, so that a failover or an outage does not give them their full TTL
-        etcd_lease_checkpoints: bool = "etcd.lease-checkpoints", Value("false"), Flag;
+        etcd_lease_checkpoints: bool = "etcd.lease-checkpoints", Value("true"), Flag;
         /// the version of etcd that clients are told, for a program that demands a later one
         etcd_version: String = "etcd.reported-version", Value(r#""3.5.30""#), Name;
         /// listen address for `/health`, `/ready` and `/metrics` without TLS and tokens; they show no key and no user
@@ -158,6 +158,9 @@ configuration! {
         volatile_data: Option<&'static str>;
         /// A likely mistake in the addresses, which only the machine's names show. No key sets this.
         address_doubt: Option<String>;
+        /// Whether a source gives the node its role instead of `peers`, and other machines can join it. With a new data
+        /// directory it then serves no key until the cluster is replicated.
+        waits_for_replicas: bool;
         /// The keys of `cluster` that this node's file or flags set to another value than the default.
         cluster_keys: BTreeSet<&'static str>;
     }
@@ -331,7 +334,7 @@ configuration! {
     cluster {
         /// replicas that each shard is given
         max_replicas = "prophet.replication.max-replicas", Value("3"), Count(1, 9);
-        /// labels by which replicas are kept apart
+        /// labels by which replicas are kept apart; without any, the label zone is used if all stores have it
         location_labels = "prophet.replication.location-labels", Value("[]"), Names;
         // `ProphetConfig` has the field.
         /// the first shard is created cut at these keys; none longer than limits.key-bytes-max

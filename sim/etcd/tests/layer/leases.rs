@@ -20,8 +20,8 @@ fn no_keep_alive_is_confirmed_after_a_takeover() {
 }
 
 #[test]
-fn a_failover_gives_a_lease_its_full_ttl() {
-    run(async |cluster| {
+fn without_checkpoints_a_failover_gives_a_lease_its_full_ttl() {
+    run_with(Setup { config: "etcd.lease-checkpoints = false", ..Setup::default() }, async |cluster| {
         cluster.client(0).grant(7, 20).await.unwrap();
         sleep(secs(10)).await;
         cluster.kill(0);
@@ -72,10 +72,6 @@ fn a_sequencer_that_starts_again_on_its_node_keeps_the_timers() {
     });
 }
 
-fn with_checkpoints() -> Setup {
-    Setup { config: "etcd.lease-checkpoints = true", ..Setup::default() }
-}
-
 /// Kills the sequencer, and waits for its successor.
 async fn fail_over(cluster: &Cluster) {
     let old = cluster.sequencer().unwrap();
@@ -86,9 +82,9 @@ async fn fail_over(cluster: &Cluster) {
 }
 
 #[test]
-fn with_checkpoints_a_lease_ends_through_repeated_failovers_and_stalls() {
+fn a_lease_ends_through_repeated_failovers_and_stalls() {
     for stalls in [false, true] {
-        run_with(with_checkpoints(), async |cluster| {
+        run(async |cluster| {
             cluster.client(0).grant(7, 60).await.unwrap();
             for _ in 0..4 {
                 sleep(secs(12)).await;
@@ -108,7 +104,7 @@ fn with_checkpoints_a_lease_ends_through_repeated_failovers_and_stalls() {
 
 #[test]
 fn a_keep_alive_clears_the_checkpoint_before_it_is_confirmed_also_on_a_full_disk() {
-    run_with(with_checkpoints(), async |cluster| {
+    run(async |cluster| {
         cluster.client(0).grant(7, 60).await.unwrap();
         let granted = cluster.rows(|stored| stored.get(&layout().lease(7)));
         sleep(secs(40)).await;
@@ -122,8 +118,8 @@ fn a_keep_alive_clears_the_checkpoint_before_it_is_confirmed_also_on_a_full_disk
 }
 
 #[test]
-fn with_checkpoints_a_holder_has_time_to_reconnect() {
-    run_with(with_checkpoints(), async |cluster| {
+fn a_holder_has_time_to_reconnect() {
+    run(async |cluster| {
         cluster.client(0).grant(7, 60).await.unwrap();
         sleep(millis(59_500)).await;
         fail_over(cluster).await;
@@ -135,7 +131,7 @@ fn with_checkpoints_a_holder_has_time_to_reconnect() {
 #[test]
 fn a_restore_and_a_recovery_ignore_checkpoints() {
     for is_recovery in [false, true] {
-        run_with(with_checkpoints(), async |cluster| {
+        run(async |cluster| {
             cluster.client(0).grant(7, 60).await.unwrap();
             sleep(secs(40)).await;
             let snapshot = cluster.rows(|stored| stored.now());
