@@ -133,6 +133,8 @@ fn documented_configuration_binds_all_interfaces() {
         let free = free_port();
         plan.config = plan.config.replace(&format!(":{port}\""), &format!(":{free}\""));
     }
+    // Changed in 0.2.0: outside the image, a node without credentials exits unless it has this key.
+    plan.config += "\n[security]\ntrusted-networks = [\"127.0.0.0/8\"]\n";
     let mut node = start(plan);
     node.wait_until_ready();
     assert!(node.writes("k", "v") && node.reads("k", "v"));

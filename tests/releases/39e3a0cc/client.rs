@@ -53,8 +53,9 @@ pub fn configuration(folder: &Path) {
     assert!(config.addr_raft.ends_with(":8081") && config.dir_data.is_absolute());
     assert!(Config::parse("addr-raft = 1", "wrong.toml").unwrap_err().to_string().contains("addr-raft"));
 
-    let (_, warnings) = Config::parse("addr-rfat = '127.0.0.1:1'", "misspelt.toml").unwrap();
-    assert!(warnings.iter().any(|warning| warning.to_string().contains("addr-rfat")), "{warnings:?}");
+    // Changed in 0.2.0: an unknown key was only a warning.
+    let error = Config::parse("addr-rfat = '127.0.0.1:1'", "misspelt.toml").unwrap_err();
+    assert!(error.to_string().contains("addr-rfat"), "{error}");
 
     let (config, _) = Config::parse(&default_toml(), "default.toml").unwrap();
     assert!(config.limits.watchers_max > 0 && config.limits.watch_history_bytes > 0);
