@@ -8,7 +8,7 @@
 #   RELEASE=COMMIT   an earlier release than the last
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-release=${RELEASE:-2b8eb62b}
+release=${RELEASE:-39e3a0cc}
 sim=${1:-target/release/matrixkv-sim}
 server=${2:-target/release/matrixkv}
 old=${3:-}
