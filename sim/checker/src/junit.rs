@@ -1,5 +1,7 @@
 //! JUnit's XML, which build servers show.
 
+use crate::card;
+
 /// A test case: a run, or the check of a history.
 pub struct Case {
     /// The seed, or the file.
@@ -26,19 +28,8 @@ pub fn xml(cases: &[Case]) -> String {
     xml + "</testsuite>\n</testsuites>\n"
 }
 
-/// `text` for XML, which has no control characters.
+/// `text` for XML, with its line ends and tabs.
 fn escape(text: &str) -> String {
-    let mut escaped = String::with_capacity(text.len());
-    for character in text.chars() {
-        match character {
-            '&' => escaped.push_str("&amp;"),
-            '<' => escaped.push_str("&lt;"),
-            '>' => escaped.push_str("&gt;"),
-            '"' => escaped.push_str("&quot;"),
-            '\n' | '\t' => escaped.push(character),
-            other if other.is_control() => escaped.push('\u{fffd}'),
-            other => escaped.push(other),
-        }
-    }
-    escaped
+    let line = |line: &str| line.split('\t').map(card::escape).collect::<Vec<_>>().join("\t");
+    text.split('\n').map(line).collect::<Vec<_>>().join("\n")
 }

@@ -76,9 +76,11 @@ impl Sheet {
     }
 }
 
-/// `text` as the content of an element.
+/// `text` as the content of an element or an attribute. XML has no escape for a control character or a noncharacter.
 pub fn escape(text: &str) -> String {
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('"', "&quot;").replace(char::is_control, "\u{fffd}")
+    let is_forbidden = |letter: char| letter.is_control() || matches!(letter, '\u{fffe}' | '\u{ffff}');
+    let text = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;");
+    text.replace(is_forbidden, "\u{fffd}")
 }
 
 fn capital(sentence: &str) -> String {

@@ -2,6 +2,7 @@
 
 use matrixkv_checker::{
     judge::{Model, Options, Status, Status::*, check_text},
+    junit,
     linear::{History, write_file},
     transactions::{self, Workload},
 };
@@ -371,6 +372,21 @@ fn text_of_a_history_stays_text() {
     let report = check_text("file", &history(r#"0 :add "<b>\u001b[2J" | 1 :read nil > []"#), &Options::default());
     assert!(report.text.contains(r"<b>\u001b[2J") && !report.text.contains('\x1b'), "{}", report.text);
     assert!(report.page().contains("&lt;b>") && !report.page().contains("<b>"), "{}", report.page());
+    let odd = r#""a]]>\u001b\u009b\uffff\n""#;
+    for steps in [
+        "0 :write [ODD ODD] | 1 :read [ODD nil]",
+        "0 :add [ODD ODD] | 1 :read [ODD nil] > [ODD []]",
+        "0 :read nil > {ODD nil}",
+        "0 :txn [[:read ODD nil]] > [[:read ODD ODD]]",
+        "0 :txn [[:r ODD nil]] > [[:r ODD [ODD]]]",
+    ] {
+        let report = check_text("file", &history(&steps.replace("ODD", odd)), &Options::default());
+        assert!(!report.text.contains(['\x1b', '\u{9b}']) && !report.text.contains("\n\""), "{}", report.text);
+        let case = junit::Case { name: odd.into(), seconds: 0.0, failure: Some(report.text) };
+        for xml in [report.card.unwrap(), junit::xml(&[case])] {
+            assert!(!xml.contains("]]>") && !xml.contains(['\x1b', '\u{9b}', '\u{ffff}']), "{xml}");
+        }
+    }
 }
 
 #[test]
