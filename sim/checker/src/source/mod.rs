@@ -15,6 +15,7 @@ mod json;
 mod keys;
 mod log;
 mod order;
+mod shape;
 mod syntax;
 
 use cursor::Cursor;
@@ -22,6 +23,7 @@ pub use event::{client, error_of_named_process, event_type, function, is_read, o
 pub use json::EDN;
 pub use keys::{Keys, key_and_value};
 pub use order::{exact_time, sort_by_time};
+use shape::Shape;
 pub use syntax::Syntax;
 
 use crate::{
@@ -60,6 +62,7 @@ pub struct Events<'t> {
     /// Whether a bracket was opened and not closed yet.
     is_open: bool,
     log: log::Log,
+    shape: Shape,
     /// The events that are still to come, if they are sorted.
     order: Option<&'t [Place<'t>]>,
 }
@@ -70,7 +73,9 @@ impl<'t> Events<'t> {
         let Source { text, order } = source.into();
         let mut cursor = Cursor::new(text);
         cursor.skip_comments();
-        Self { syntax: Syntax::of(cursor.rest), cursor, is_open: false, log: log::Log::default(), order }
+        let syntax = Syntax::of(cursor.rest);
+        let events = |shape| Self { syntax, cursor, is_open: false, log: log::Log::default(), shape, order };
+        events(Shape::of(events(Shape::Plain).map_while(Result::ok).map(|(_, event)| event)))
     }
 
     /// The syntax; `None` if the text has none that is known.
@@ -106,7 +111,9 @@ impl<'t> Events<'t> {
             None => Err(HistoryError::Format),
         };
         let Some((line, value)) = found? else { return Ok(None) };
-        Ok(Some((line, event::normal(value).map_err(|why| HistoryError::at(line, why))?)))
+        let mut event = event::normal(value).map_err(|why| HistoryError::at(line, why))?;
+        self.shape.normalize(&mut event).map_err(|why| HistoryError::at(line, why))?;
+        Ok(Some((line, event)))
     }
 
     /// The next value of EDN or JSON. Values follow each other, in brackets or without.

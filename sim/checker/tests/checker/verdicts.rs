@@ -102,9 +102,9 @@ fn the_verdict_counts_what_it_left_out() {
 #[test]
 fn a_store_with_keys_or_sums_of_its_own_is_not_accused() {
     for (steps, words) in [
-        ("0 :write [:a 1] | 0 :write [:b 2] | 1 :read :a > 1", "ends on line 6 has an argument"),
+        ("0 :write [:a 0 1] | 0 :write [:b 0 2] | 1 :read :a > 1", "ends on line 6 has an argument"),
         ("0 :write [:a 1] | 0 :write [:b 2] | 1 :read nil > 1", "write collections and read single values"),
-        ("0 :write {:k 1 :v 1} | 0 :write {:k 2 :v 2} | 1 :read {:k 1} > {:k 1 :v 1}", "has an argument"),
+        ("0 :write {:id 1 :n 1} | 0 :write {:id 2 :n 2} | 1 :read {:id 1} > {:id 1 :n 1}", "has an argument"),
         ("0 :write {:a 1} | 0 :write {:b 2} | 1 :read nil > {:a 1 :b 2}", "maps with different keys"),
         ("0 :read nil > 0 | 0 :add 1 | 0 :add 1 > 2", "add --initial 0 if this is a counter"),
     ] {
@@ -207,6 +207,49 @@ fn a_counter_stays_between_its_bounds() {
     );
     assert_steps("0 :invoke :add 1 | 0 :fail :add 1 | 1 :read nil > 1", Violation, "make at most 0");
     assert_steps("1 :read nil > 0 | 1 :read nil > 1 | 0 :add 1", Violation, "counter too high");
+}
+
+#[test]
+fn the_usual_shapes_of_a_registers_values_are_read() {
+    // The forms of a write, of a cas, of a read and of its answer.
+    for [write, cas, read, answer] in [
+        ["[K V]", "[K [V W]]", "[K nil]", "[K V]"],
+        ["[K V]", "[K V W]", "[K nil]", "[K V]"],
+        ["[K V]", "[K {:old V :new W}]", "[K nil]", "V"],
+        ["[K V]", "[K V W]", "K", "V"],
+        ["[K V]", "[K V W]", "[K]", "[K V]"],
+        ["{:key K :value V}", "{:key K :from V :to W}", "{:key K}", "{:key K :value V}"],
+        ["{:k K :v V}", "{:k K :expected V :new W}", "{:k K :v nil}", "V"],
+    ] {
+        let fill = |form: &str, key, value| form.replace('K', key).replace('V', value).replace('W', "2");
+        for (last, status) in [("2", Valid), ("1", Violation)] {
+            let [x, y, cas] = [fill(write, ":x", "1"), fill(write, ":y", "3"), fill(cas, ":x", "1")];
+            let (read, answer) = (fill(read, ":x", ""), fill(answer, ":x", last));
+            let text = history(&format!("0 :write {x} | 0 :write {y} | 0 :cas {cas} | 1 :read {read} > {answer}"));
+            for model in [None, Some(Model::CasRegister)] {
+                assert_with(|options| options.model = model, &text, status, "as cas-register");
+            }
+        }
+    }
+    assert_steps("0 :write 1 | 0 :cas {:from 1 :to 2} | 1 :read nil > 1", Violation, "stale read");
+    assert_steps("0 :write [:x 1] | 0 :write [:y 2] | 0 :delete :x | 1 :read :x > nil | 1 :read :y > 2", Valid, "");
+    assert_steps(
+        "0 :write {:key 1 :value 1} | 0 :write {:key 2 :value 1} | 1 :read nil > {:key 2 :value 1}",
+        Valid,
+        "1 key",
+    );
+    assert_steps("0 :write 1 | 0 :cas [1 2 3 4]", Unreadable, "line 3: a cas is invoked with [expected new], ");
+    assert_steps(
+        "0 :write {:key 1 :value 1} | 1 :read {:key 1} > {:key 1 :found 1}",
+        Unreadable,
+        "line 4: a value with",
+    );
+    let json = |f, asked, answer| {
+        let event = |kind, value| format!(r#"{{"process":0,"type":"{kind}","f":"{f}","value":{value}}}"#);
+        format!("{}\n{}\n", event("invoke", asked), event("ok", answer))
+    };
+    let writes = json("set", "[1,5]", "[1,5]") + &json("set", "[2,6]", "[2,6]");
+    assert_text(&(writes + &json("get", "[1,null]", "[1,5]")), Valid, "on 2 keys");
 }
 
 #[test]

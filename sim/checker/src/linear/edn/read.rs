@@ -43,7 +43,8 @@ fn read_fields(source: Source, is_kept: fn(&str) -> bool) -> Result<(Syntax, Lin
         lines.push((line, record.map_err(|why| HistoryError::at(line, why))?));
     }
     let syntax = syntax.ok_or(HistoryError::Empty)?;
-    if !syntax.is_json() || clients(&lines).any(|(_, event)| matches!(&event.f[..], "read" | "write" | "put")) {
+    let has_jepsens_words = clients(&lines).any(|(_, event)| matches!(&event.f[..], "read" | "write" | "put"));
+    if !syntax.is_json() || has_jepsens_words || keys.are_independent() {
         translate(&mut lines, keys.are_independent());
         take_sums(&mut lines)?;
     }
