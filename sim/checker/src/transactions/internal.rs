@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::transaction::{Action, History, Operation, Value, or_nil};
-use crate::history::Outcome;
+use crate::{edn::excerpt, history::Outcome};
 
 /// The state of a key as a transaction knows it from its own operations.
 #[derive(Default)]
@@ -19,7 +19,8 @@ impl Known<'_> {
     fn list_objection(&self, elements: &[Value]) -> Option<String> {
         let start = elements.len().saturating_sub(self.written.len());
         if !elements[start..].iter().eq(self.written.iter().copied()) {
-            return Some(format!("without {} at the end, which it had appended itself", self.written.last()?));
+            let own = Vec::from_iter(self.written.iter().map(ToString::to_string)).join(" ");
+            return Some(format!("without {} at the end, which it had appended itself", excerpt(&own)));
         }
         let is_other = self.read.is_some_and(|read| *read != elements[..start]);
         is_other.then(|| "again and found other elements there".into())

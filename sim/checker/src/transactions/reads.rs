@@ -51,7 +51,7 @@ fn verbs(versions: &Versions<'_>) -> (&'static str, &'static str) {
 fn duplicate_elements(versions: &Versions<'_>) -> Found {
     versions.telling_reads().filter(|(_, read)| read.elements.len() > 1).find_map(|(key, read)| {
         let mut seen = HashSet::new();
-        let element = read.elements.iter().filter(|element| !seen.insert(*element)).min()?;
+        let element = read.elements.iter().filter(|one| !seen.insert(*one) && key.write(one).is_some()).min()?;
         let why = format!("T1 read {element} twice in key {}, and it was appended once", key.name);
         Some((vec![read.transaction], why))
     })

@@ -4,6 +4,7 @@ mod damage;
 mod oracle;
 mod planted;
 mod reports;
+mod sentences;
 pub(super) mod store;
 mod weak_levels;
 
@@ -201,6 +202,14 @@ fn impossible_reads_have_their_names() {
     for (steps, anomaly, weaker, why) in cases {
         expect(&overlapping(steps), anomaly, weaker, why);
     }
+}
+
+#[test]
+fn a_sentence_claims_no_more_than_the_history_shows() {
+    let never_appended = violation(&one_by_one(&["ok [[:r 3 [17 17]]]"]));
+    assert_eq!(never_appended.why, "T1 read 17 in key 3, which no transaction appended");
+    let reread = violation(&one_by_one(&["ok [[:append 3 1] [:append 3 2] [:r 3 [1]]]"]));
+    assert_eq!(reread.why, "T1 read key 3 without 1 2 at the end, which it had appended itself");
 }
 
 #[test]

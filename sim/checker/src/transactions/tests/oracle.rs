@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use fastrand::Rng;
 
-use super::{WORKLOADS, judged, models, store::Run};
+use super::{WORKLOADS, judged, models, sentences, store::Run};
 use crate::{
     history::Outcome,
     transactions::{
@@ -215,7 +215,7 @@ fn compare(workload: Workload, seeds: u64, transactions_max: usize) {
                     assert!(allowed[place] && (report.is_complete || is_unclear(consistency)), "{}", context())
                 }
                 Finding::Violation(found) => {
-                    assert!(!allowed[place], "{}", context());
+                    assert!(!allowed[place] && sentences::is_true(found, &history), "{}", context());
                     // The level that the violation is said to leave is the strongest that holds.
                     for (model, is_allowed) in models().zip(&allowed).filter(|(model, _)| !is_unclear(*model)) {
                         let (level, timing) = model.parts();
