@@ -4,7 +4,7 @@
 use super::sheet::{BAR_HEIGHT, IN_BAR, MARGIN, Sheet};
 use crate::{
     history::Operation,
-    linear::{Verdict, duration, explain},
+    linear::{Verdict, duration, explain_as},
     timeline::{Bar, ROWS_MAX, moments},
 };
 
@@ -30,7 +30,7 @@ pub fn card(verdict: &Verdict) -> Option<String> {
 
 /// Draws `piece`, which is of one key and has no order. `notes` go below it.
 pub fn card_of_piece(kind: &str, piece: &[Operation], notes: Vec<String>) -> String {
-    let why = explain(piece);
+    let why = explain_as(kind, piece);
     let bars: Vec<Bar> = piece.iter().map(Bar::from).collect();
     card_of_bars(kind, &format!("key {:?}", piece[0].key), &why.sentence, &bars, why.wrong, notes)
 }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::{Spent, Verdict, explain::explain, text::short};
+use super::{Spent, Verdict, explain_as, text::short};
 use crate::{
     edn::counted,
     history::{Function, Operation, Value},
@@ -17,7 +17,7 @@ impl fmt::Display for Verdict {
             }
             Self::Undecided { key, why } => write!(f, "undecided: key {key:?} ran out of {why}"),
             Self::Violation { key, kind, operations, shortest, is_minimal } => {
-                let why = explain(shortest);
+                let why = explain_as(kind, shortest);
                 writeln!(f, "not linearizable: key {key:?}\n\n  {}\n", why.sentence)?;
                 let bars: Vec<Bar> = shortest.iter().map(Bar::from).collect();
                 f.write_str(&timeline::rows(&bars, why.wrong, kind))?;

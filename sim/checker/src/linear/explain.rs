@@ -10,6 +10,12 @@ use crate::history::{Function, Operation, Outcome};
 
 pub(super) const STALE_READ: &str = "stale read";
 pub(super) const FROM_NOWHERE: &str = "value from nowhere";
+pub(super) const REFUSED_WRITE: &str = "read of a refused write";
+pub(super) const IMPOSSIBLE_READ: &str = "impossible read";
+pub(super) const LOST_APPEND: &str = "lost append";
+pub(super) const LOST_ADD: &str = "lost add";
+
+const BEFORE_ANY_WRITE: &str = " before any write of it";
 
 /// Reads at the end of a piece that are tried as the one to blame. A piece that the budget left long has thousands.
 const READS_TRIED: usize = 64;
@@ -44,10 +50,21 @@ pub fn explain(piece: &[Operation]) -> Explanation {
         .or_else(|| {
             let why = format!(", which no order of these {} operations allows", piece.len());
             let (place, found) = readers.max_by_key(|(place, _)| piece[*place].return_index)?;
-            Some((place, found, ("impossible read", why)))
+            Some((place, found, (IMPOSSIBLE_READ, why)))
         })
         .expect("operations that find nothing have an order");
     Explanation { name, sentence: finding(&piece[wrong], found) + &why, wrong }
+}
+
+/// As [`explain`], with the `kind` that the whole history shows. A piece has no operations that failed.
+pub(crate) fn explain_as(kind: &str, piece: &[Operation]) -> Explanation {
+    let mut why = explain(piece);
+    if kind == REFUSED_WRITE
+        && let Some(finding) = why.sentence.strip_suffix(BEFORE_ANY_WRITE)
+    {
+        why.sentence = format!("{finding}, but every write of it until then failed");
+    }
+    why
 }
 
 /// Why `reader` alone cannot have `found` that.
@@ -56,7 +73,7 @@ fn reason(piece: &[Operation], reader: &Operation, found: Text<'_>) -> Option<(&
         return lost_append(piece, reader, found).or_else(|| lost_add(piece, reader, found));
     }
     if found.is_some() && sources(piece, reader, found).is_empty() {
-        return Some((FROM_NOWHERE, " before any write of it".into()));
+        return Some((FROM_NOWHERE, BEFORE_ANY_WRITE.into()));
     }
     let newer = newer(piece, reader, found)?;
     Some((STALE_READ, format!(",{} after {}", gap(newer, reader), replacement(newer, found))))
@@ -92,7 +109,7 @@ fn lost_append(piece: &[Operation], reader: &Operation, found: Text<'_>) -> Opti
     piece.iter().rev().filter(is_over).find_map(|one| match made(one) {
         Some(Made::Tail(tail)) if is_lost(tail) => {
             let why = format!(" without {}, which had been appended{} before", short(Some(tail)), gap(one, reader));
-            Some(("lost append", why))
+            Some((LOST_APPEND, why))
         }
         _ => None,
     })
@@ -110,12 +127,12 @@ fn lost_add(piece: &[Operation], reader: &Operation, found: Text<'_>) -> Option<
     let others = others.filter_map(|one| Some((one, number(seen(one)?)?)));
     let is_twin = |(one, sum): &(&Operation, i64)| [one.f, reader.f] == [Function::Add; 2] && *sum == found;
     if let Some((twin, _)) = others.clone().find(is_twin) {
-        return Some(("lost add", format!(", as one of client {} did", twin.process)));
+        return Some((LOST_ADD, format!(", as one of client {} did", twin.process)));
     }
     let is_over = |one: &Operation| one.return_index.is_some_and(|end| end < reader.invoke_index);
     let newer = others.filter(|(one, sum)| is_over(one) && *sum > found);
     let (newer, sum) = newer.max_by_key(|(_, sum)| *sum)?;
-    Some(("lost add", format!(",{} after client {} had found {sum}", gap(newer, reader), newer.process)))
+    Some((LOST_ADD, format!(",{} after client {} had found {sum}", gap(newer, reader), newer.process)))
 }
 
 /// ` 69.8 ms` from the end of one operation to the beginning of another, where the recorder had a clock.

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{History, Verdict, explain::explain};
+use super::{History, Verdict, explain_as};
 use crate::history::{HistoryError, Operation};
 
 /// One object: `verdict` is `linearizable`, `violation`, `undecided`, or `unreadable` for a file that is no history.
@@ -22,7 +22,7 @@ pub fn verdict_json(file: &str, checked: &Result<(History, Verdict), HistoryErro
         }
         Verdict::Violation { key, kind, operations, shortest, is_minimal } => json!({
             "file": file, "format": format, "verdict": "violation", "key": key, "kind": kind,
-            "why": explain(shortest).sentence, "operations": operations,
+            "why": explain_as(kind, shortest).sentence, "operations": operations,
             "piece": shortest.iter().map(operation_json).collect::<Vec<_>>(), "is-minimal": is_minimal,
         }),
     }

@@ -5,6 +5,9 @@
 //! the cut is honest: had the larger history an order, the smaller one would have it too, with the cut operations
 //! struck out. A read does not see a write past another write that came wholly between the two.
 //!
+//! A piece is explained without the rest of the history, so it must not mislead: a read keeps the last writes of its
+//! value, and every operation keeps the answer that it has in the history.
+//!
 //! The result has no operation to spare: leave out any, with those that saw it, and the rest can be explained. Halves
 //! are tried, then quarters and so on, in four orders, and the smallest result is kept. Limit: this is not a search of
 //! all subsets, so a piece of another shape could in rare cases be smaller still.
@@ -34,15 +37,21 @@ pub(super) type Piece = (Vec<Operation>, bool);
 /// The smallest piece of `operations` without an order that was found. A search has found none for them, and got as far
 /// as the answer at `reached`.
 pub(super) fn minimise(operations: &[&Operation], reached: usize, budget: Budget) -> Piece {
-    let near = minimise_near(operations, reached, budget);
-    near.unwrap_or_else(|| Work::new(budget).minimise(relevant(operations).into_iter().cloned().collect()))
+    let operations = relevant(operations);
+    let mut work = Work::new(budget);
+    let start = work.failing_near(&operations, reached).unwrap_or_else(|| {
+        work = Work::new(budget);
+        operations.iter().copied().cloned().collect()
+    });
+    work.minimise_with_answers(start, &operations)
 }
 
 /// The same of `operations` of which nothing is known, if a few of them around `reached` fail by themselves.
 pub(super) fn minimise_near(operations: &[&Operation], reached: usize, budget: Budget) -> Option<Piece> {
+    let operations = relevant(operations);
     let mut work = Work::new(budget);
-    let start = work.failing_near(&relevant(operations), reached)?;
-    Some(work.minimise(start))
+    let start = work.failing_near(&operations, reached)?;
+    Some(work.minimise_with_answers(start, &operations))
 }
 
 /// The order in which operations are left out. Different orders end in different pieces, and the smallest is shown.
@@ -74,8 +83,37 @@ impl Work {
         Self { budget, steps: budget.steps, gave_up: false }
     }
 
-    fn minimise(&mut self, operations: Vec<Operation>) -> Piece {
-        let cut = self.failing_prefix(&operations.iter().collect::<Vec<_>>());
+    /// Cuts down `start`, a failing part of `all`. A cut in time takes the answer from a pending cas or add. If the
+    /// piece needs such an operation, the history is cut again after that answer, as long as the budget lasts.
+    fn minimise_with_answers(&mut self, mut start: Vec<Operation>, all: &[&Operation]) -> Piece {
+        let original = |one: &Operation| all[all.partition_point(|other| other.invoke_index < one.invoke_index)];
+        let mut earliest_end = 0;
+        let mut earlier = None;
+        loop {
+            let (mut piece, is_minimal) = self.minimise(start, earliest_end);
+            if !is_minimal {
+                return (earlier.unwrap_or(piece), false);
+            }
+            let opened = piece.iter().filter(|one| one.return_index.is_none());
+            let Some(answer) = opened.filter_map(|one| original(one).return_index).max() else {
+                // Every key is missing at first, so a delete before all other operations says nothing.
+                while let [first, second, ..] = &piece[..]
+                    && first.f == Function::Delete
+                    && first.return_index.is_some_and(|end| end < second.invoke_index)
+                {
+                    piece.remove(0);
+                }
+                return (piece, is_minimal);
+            };
+            earliest_end = answer;
+            earlier = Some(piece);
+            // The old piece is a part of this cut, so the cut has no order either.
+            start = self.failing_near(all, answer).unwrap_or_else(|| cut(all, answer));
+        }
+    }
+
+    fn minimise(&mut self, operations: Vec<Operation>, earliest_end: usize) -> Piece {
+        let cut = self.failing_prefix(&operations.iter().collect::<Vec<_>>(), earliest_end);
         let start = relevant(&cut.iter().collect::<Vec<_>>());
         let pieces = Order::ALL.map(|order| self.shrink(start.clone(), order));
         let (shortest, is_minimal) = pieces.into_iter().min_by_key(|(piece, _)| piece.len()).expect("four orders");
@@ -108,9 +146,10 @@ impl Work {
         None
     }
 
-    /// The operations up to the first moment at which it is clear that there is no order.
-    fn failing_prefix(&mut self, operations: &[&Operation]) -> Vec<Operation> {
-        let ends = ends(operations);
+    /// The operations up to the first moment, from `earliest_end` on, at which it is clear that there is no order.
+    fn failing_prefix(&mut self, operations: &[&Operation], earliest_end: usize) -> Vec<Operation> {
+        let mut ends = ends(operations);
+        ends.retain(|end| *end >= earliest_end);
         let (mut passing, mut failing) = (0, ends.len().saturating_sub(1));
         while passing < failing {
             let middle = (passing + failing) / 2;
@@ -225,10 +264,10 @@ fn without<'a>(kept: &[&'a Operation], mut gone: Vec<bool>) -> Vec<&'a Operation
     let shadows = Shadows::new(kept, &gone);
     let mut fresh: Vec<usize> = (0..kept.len()).filter(|place| gone[*place]).collect();
     while !fresh.is_empty() {
-        let mut visible: BTreeMap<Made<'_>, Vec<(usize, usize)>> = BTreeMap::new();
+        let mut visible: BTreeMap<Made<'_>, Vec<Reach>> = BTreeMap::new();
         for place in fresh.drain(..) {
             let Some(made) = made(kept[place]) else { continue };
-            visible.entry(made).or_default().push((kept[place].invoke_index, shadows.cover(kept[place], made)));
+            visible.entry(made).or_default().push(shadows.reach(kept[place], made));
         }
         for (place, operation) in kept.iter().enumerate().filter(|_| !visible.is_empty()) {
             if !gone[place] && sees(operation, &visible, grows) {
@@ -240,48 +279,74 @@ fn without<'a>(kept: &[&'a Operation], mut gone: Vec<bool>) -> Vec<&'a Operation
     kept.iter().zip(&gone).filter(|(_, gone)| !**gone).map(|(operation, _)| *operation).collect()
 }
 
-/// Whether `operation` could have seen one of those that left something visible between two moments.
-fn sees(operation: &Operation, visible: &BTreeMap<Made<'_>, Vec<(usize, usize)>>, grows: bool) -> bool {
+/// Whether `operation` depends on one of the writes that go, of which `visible` has the values.
+fn sees(operation: &Operation, visible: &BTreeMap<Made<'_>, Vec<Reach>>, grows: bool) -> bool {
     let Some(found) = seen(operation) else { return false };
     let until = operation.return_index.unwrap_or(usize::MAX);
-    let meets =
-        |spans: &Vec<(usize, usize)>| spans.iter().any(|(from, to)| until > *from && operation.invoke_index < *to);
+    let depends_on = |made: Made<'_>, reaches: &[Reach]| {
+        // With appends every read may have seen a delete, but only one that found nothing is explained by it.
+        let needs_last_write = made != Made::Value(None) || found.is_none();
+        let is_needed =
+            |reach: &Reach| operation.invoke_index < reach.covered || needs_last_write && until < reach.renewed;
+        reaches.iter().any(|reach| until > reach.from && is_needed(reach))
+    };
     match grows {
-        false => visible.get(&Made::Value(found)).is_some_and(meets),
-        true => visible.iter().any(|(made, spans)| shows(*made, found, grows) && meets(spans)),
+        false => visible.get(&Made::Value(found)).is_some_and(|reaches| depends_on(Made::Value(found), reaches)),
+        true => visible.iter().any(|(made, reaches)| shows(*made, found, grows) && depends_on(*made, reaches)),
     }
 }
 
-/// The blind writes that stay, as what hides earlier operations from later ones.
+/// The moments that decide which readers of its value depend on a write.
+struct Reach {
+    /// Its invocation.
+    from: usize,
+    /// The first moment by which another write has come wholly after it, so that no read sees it any more.
+    covered: usize,
+    /// The first invocation of a write of the same value that comes wholly after it. A read that ends earlier keeps
+    /// this write, or it would be shown as if its value had been written only long ago, or never.
+    renewed: usize,
+}
+
+/// The writes that hide earlier operations from later ones.
 struct Shadows<'a> {
-    /// For each, its invocation, and the first answer of one invoked then or later.
+    /// For each blind write that stays, its invocation, and the first answer of one invoked then or later.
     ends: Vec<(usize, usize)>,
-    left: BTreeSet<Made<'a>>,
+    /// The invocations of the writes of each value, also of those that go: their readers depend on them in turn.
+    writes: BTreeMap<Text<'a>, Vec<usize>>,
 }
 
 impl<'a> Shadows<'a> {
     fn new(kept: &[&'a Operation], gone: &[bool]) -> Self {
         let is_blind = |operation: &Operation| matches!(operation.f, Function::Set | Function::Delete);
         let staying = kept.iter().zip(gone).filter(|(_, gone)| !**gone).map(|(operation, _)| *operation);
-        let blind: Vec<&Operation> = staying.filter(|operation| is_blind(operation)).collect();
         let mut ends: Vec<(usize, usize)> = Vec::new();
-        for operation in blind.iter().rev() {
+        for operation in staying.rev().filter(|operation| is_blind(operation)) {
             let Some(end) = operation.return_index else { continue };
             let least = ends.last().map_or(end, |(_, least)| end.min(*least));
             ends.push((operation.invoke_index, least));
         }
         ends.reverse();
-        Self { ends, left: blind.into_iter().filter_map(made).collect() }
+        let mut writes: BTreeMap<Text<'_>, Vec<usize>> = BTreeMap::new();
+        for operation in kept {
+            if let Some(Made::Value(value)) = made(operation)
+                && seen(operation) != Some(value)
+            {
+                writes.entry(value).or_default().push(operation.invoke_index);
+            }
+        }
+        Self { ends, writes }
     }
 
-    /// The first moment by which another write has come wholly after `operation`, so that no read sees it any more.
-    ///
-    /// A value that nothing else leaves is never covered. It could be, but then the read of an overwritten value
-    /// would be shown alone, as if no client had ever written that value.
-    fn cover(&self, operation: &Operation, made: Made<'_>) -> usize {
-        let has_other_source = made == Made::Value(None) || self.left.contains(&made);
-        let Some(answer) = operation.return_index.filter(|_| has_other_source) else { return usize::MAX };
-        let after = self.ends.partition_point(|(invoke, _)| *invoke <= answer);
-        self.ends.get(after).map_or(usize::MAX, |(_, least)| *least)
+    fn reach(&self, write: &Operation, made: Made<'_>) -> Reach {
+        let mut reach = Reach { from: write.invoke_index, covered: usize::MAX, renewed: usize::MAX };
+        let (Some(answer), Made::Value(value)) = (write.return_index, made) else { return reach };
+        if let Some((_, least)) = self.ends.get(self.ends.partition_point(|(invoke, _)| *invoke <= answer)) {
+            reach.covered = *least;
+        }
+        let writes = self.writes.get(&value).map_or(&[][..], Vec::as_slice);
+        if let Some(next) = writes.get(writes.partition_point(|invoke| *invoke <= answer)) {
+            reach.renewed = *next;
+        }
+        reach
     }
 }

@@ -37,6 +37,7 @@ mod text;
 pub use budget::{Budget, Spent};
 pub(crate) use edn::{SUM, to_json};
 pub use event_files::{check_file, read_file};
+pub(crate) use explain::explain_as;
 pub use explain::{Explanation, explain};
 pub use file::{Format, History, read_text, write_events, write_file};
 pub use json::{operation_json, verdict_json};

@@ -12,7 +12,7 @@ use fastrand::Rng;
 use matrixkv_checker::history::{Event, EventType, Function, Operation, Outcome, Value, operations};
 use matrixkv_checker::linear::{Budget, Format, History, Verdict, check, check_operations, explain, write_file};
 
-use crate::skipped::skipped;
+use crate::{explanations::assert_true_of, skipped::skipped};
 
 /// The course of a simulated run. All clients talk to registers that are atomic, so the history is linearizable.
 #[derive(Clone, Copy)]
@@ -200,8 +200,7 @@ fn assert_shortest(verdict: &Verdict, of: &[Operation]) {
     assert!(is_minimal, "the budget is ample");
     assert!(!is_linearizable(&check_operations(shortest, Budget::default())), "the piece fails\n{verdict}");
     assert_eq!(shortest[explain(shortest).wrong].outcome, Outcome::Done, "an answer is blamed\n{verdict}");
-    let names: BTreeSet<usize> = of.iter().map(|operation| operation.invoke_index).collect();
-    assert!(shortest.iter().all(|operation| names.contains(&operation.invoke_index)), "the piece is of the history");
+    assert_true_of(verdict, of);
     let grows = shortest.iter().any(|operation| matches!(operation.f, Function::Append | Function::Add));
     let made = |operation: &Operation| match &operation.value {
         _ if operation.f == Function::Get => None,
@@ -315,6 +314,34 @@ fn agrees_with_brute_force_on_small_histories() {
         }
     }
     assert!(counts.iter().all(|count| *count > 1000), "too few of one kind: {counts:?}");
+}
+
+/// The values repeat, as in Jepsen's tests, so the minimiser has many writes of each to choose from.
+#[test]
+fn explanations_are_true_of_long_histories_with_few_values() {
+    const VALUES: &[&str] = &["0", "1", "2", "3", "4"];
+    let mut violations = 0;
+    for seed in 0..300 {
+        let mut rng = Rng::with_seed(seed);
+        let plan = Plan {
+            clients: rng.usize(1..5),
+            operations: rng.usize(20..150),
+            keys: 1,
+            functions: [GET_SET, REGISTER, REGISTER, ALL][rng.usize(..4)],
+            unknown_percent: [0, 3][rng.usize(..2)],
+            alphabet: Some(VALUES),
+        };
+        let mut history = simulate(plan, &mut rng);
+        for _ in 0..rng.u8(1..20) {
+            mutate(&mut history, &mut rng, |rng| VALUES.get(rng.usize(..6)).map(|value| value.to_string()));
+        }
+        let verdict = check(&history, Budget::default());
+        if !is_linearizable(&verdict) {
+            assert_shortest(&verdict, &operations(&history).unwrap());
+            violations += 1;
+        }
+    }
+    assert!(violations > 200, "only {violations} violations");
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! The checker as another crate meets it.
 
+mod explanations;
 mod files;
 mod formats;
 mod fuzz;

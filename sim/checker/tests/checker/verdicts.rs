@@ -253,6 +253,17 @@ fn the_usual_shapes_of_a_registers_values_are_read() {
 }
 
 #[test]
+fn a_read_is_explained_by_the_last_write_of_its_value() {
+    let rewritten = "0 :write 1 | 0 :write 2 | 0 :write 1 | 0 :write 3 | 1 :read nil > 1";
+    assert_steps(rewritten, Violation, "client 1 read 1, after 3 had replaced it");
+    let refused = "0 :invoke :write 1 | 0 :fail :write 1 | 1 :read nil > 1 | 0 :write 1";
+    assert_steps(refused, Violation, "client 1 read 1, but every write of it until then failed");
+    let lost = "0 :write 1 | 0 :write 2 | 1 :read nil > 1 | 1 :read nil > 1 | 1 :read nil > 1";
+    assert_steps(lost, Violation, "<- lost write");
+    assert_steps(&format!("{lost} | 0 :cas [1 3] | 1 :read nil > 2"), Violation, "<- stale read");
+}
+
+#[test]
 fn only_the_final_reads_of_maelstroms_counter_must_be_fresh() {
     let log = |last: u8| {
         let logged =
