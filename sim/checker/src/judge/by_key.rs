@@ -58,13 +58,17 @@ pub fn check(
     if model == Model::Counter && has_reads && survey.tally.reads_done == 0 {
         (worst.key, worst.found) = (&Edn::Nil, Found::Undecided("no read of the counter succeeded".into()));
     }
+    if model == Model::Counter && options.linearizable && survey.has_sums && matches!(worst.found, Found::Valid) {
+        let why = "adds return their sums, which this model does not check; use --model register with --initial";
+        (worst.key, worst.found) = (&Edn::Nil, Found::Undecided(why.into()));
+    }
     let mut draft = draft(&worst, model, survey.tally.operations, keys.len());
     draft.json["file"] = name.into();
     draft.json["format"] = survey.syntax.to_string().into();
     draft.left_out = case.left_out();
     draft.notes = case.notes(&worst, survey);
     if model == Model::Queue {
-        add_queue_counts(&mut draft, &keys)?;
+        add_queue_counts(&mut draft, &keys, options)?;
     }
     draft.notes.extend(without_key.map(|line| {
         format!("The read on line {} returned no [key set], so each pair that was added counts as an element", line + 1)
@@ -73,7 +77,7 @@ pub fn check(
 }
 
 /// Reports the two things that a queue may do and still pass: repeat an element, and keep elements to the end.
-fn add_queue_counts(draft: &mut Draft, keys: &BTreeMap<Edn, Vec<Call>>) -> Result<(), HistoryError> {
+fn add_queue_counts(draft: &mut Draft, keys: &BTreeMap<Edn, Vec<Call>>, options: &Options) -> Result<(), HistoryError> {
     let mut counts = queue::Counts::default();
     for calls in keys.values() {
         counts.add(calls)?;
@@ -81,7 +85,7 @@ fn add_queue_counts(draft: &mut Draft, keys: &BTreeMap<Edn, Vec<Call>>) -> Resul
     let words = ["enqueue that no drain came after", "enqueues that no drain came after"];
     draft.left_out.push((counts.undrained, "undrained-enqueues", words));
     draft.json["duplicates"] = counts.duplicates.into();
-    if counts.duplicates > 0 {
+    if counts.duplicates > 0 && !options.linearizable {
         let duplicates = counted(counts.duplicates, "duplicate");
         draft.notes.push(format!("{duplicates} came out, which at-least-once delivery allows"));
     }
@@ -112,14 +116,24 @@ impl<'c> Case<'c> {
         stale: &mut usize,
     ) -> Result<Found, HistoryError> {
         let Options { linearizable, total_amount, allow_negative_balances, .. } = *self.options;
+        let total = total_amount.map(i128::from);
         match self.model {
             Model::Mutex => Ok(mutex::check(calls)),
-            Model::Counter => counter::check(calls, initial.whole().unwrap_or(0), self.final_only),
+            Model::Counter => {
+                let guarantee = match (linearizable, self.final_only) {
+                    (true, _) => counter::Guarantee::Linearizable,
+                    (false, true) => counter::Guarantee::Eventual,
+                    (false, false) => counter::Guarantee::FreshReads,
+                };
+                counter::check(calls, initial.whole().unwrap_or(0), guarantee, self.budget)
+            }
+            Model::Set | Model::SetFull if linearizable => set::check(calls, set::Reads::Linearizable, stale),
             Model::Set => set::check(calls, set::Reads::Last, stale),
-            Model::SetFull if linearizable => set::check(calls, set::Reads::AllFresh, stale),
             Model::SetFull => set::check(calls, set::Reads::All, stale),
-            Model::Bank => bank::check(calls, total_amount.map(i128::from), allow_negative_balances),
+            Model::Bank if linearizable => bank::check_linearizable(calls, total, allow_negative_balances, self.budget),
+            Model::Bank => bank::check(calls, total, allow_negative_balances),
             Model::UniqueIds => unique_ids::check(calls),
+            Model::Queue if linearizable => queue::check_linearizable(calls, self.budget),
             Model::Queue => queue::check(calls),
             Model::MultiRegister => multi_register::check(calls, initial, self.budget),
             other => unreachable!("{other} has a checker of its own"),
@@ -136,7 +150,7 @@ impl<'c> Case<'c> {
             calls.iter().filter(|call| !call.is_read() && !call.is_failed() && Some(call.began()) > last).count()
         };
         let mut left_out = Vec::new();
-        if self.model == Model::Set {
+        if self.model == Model::Set && !self.options.linearizable {
             let words = ["read that is not final", "reads that are not final"];
             left_out.push((self.keys.values().map(early).sum(), "early-reads", words));
         }
@@ -157,7 +171,27 @@ impl<'c> Case<'c> {
         left_out
     }
 
+    /// What a pass means, where it is less than linearizability.
+    fn scope(&self) -> Option<&'static str> {
+        match self.model {
+            _ if self.options.linearizable || self.final_only => None,
+            Model::Counter => Some(
+                "Each read was compared with the adds and with earlier reads; --linearizable checks their order too",
+            ),
+            Model::Set => Some("Lost and unexpected elements were looked for; --linearizable checks the order too"),
+            Model::SetFull => {
+                Some("Lost, unexpected and duplicate elements were looked for; --linearizable checks the order too")
+            }
+            Model::Bank => Some("The balances were not compared with the transfers; --linearizable does that"),
+            Model::Queue => {
+                Some("Lost and unexpected elements were looked for; --linearizable checks duplicates and the order too")
+            }
+            _ => None,
+        }
+    }
+
     fn notes(&self, worst: &Worst, survey: &Survey) -> Vec<String> {
+        let may_lack_marks = survey.syntax == Syntax::Text && !self.options.linearizable;
         let mut notes = Vec::new();
         if worst.stale_reads > 0 {
             let (reads, verb) =
@@ -166,6 +200,9 @@ impl<'c> Case<'c> {
         }
         if self.final_only {
             notes.push("The history marks final reads, so the others may be stale; --linearizable forbids that".into());
+        }
+        if matches!(worst.found, Found::Valid) {
+            notes.extend(self.scope().map(String::from));
         }
         match &worst.found {
             Found::Valid if self.model == Model::Counter && survey.tally.reads_done == 0 => {
@@ -179,10 +216,10 @@ impl<'c> Case<'c> {
             Found::Violation(Violation { kind: bank::DIFFERENT, .. }) => {
                 notes.push("Either read may be the wrong one; --total-amount gives the true total".into());
             }
-            Found::Violation(Violation { kind: bank::NEGATIVE, .. }) => {
+            Found::Violation(Violation { kind: bank::NEGATIVE | bank::OVERDRAFT, .. }) => {
                 notes.push("If the test lets accounts be overdrawn, add --allow-negative-balances".into());
             }
-            Found::Violation(_) if self.model == Model::Counter && survey.syntax == Syntax::Text => notes.push(
+            Found::Violation(_) if self.model == Model::Counter && may_lack_marks => notes.push(
                 "Every read was judged; if only final reads count, as in Maelstrom, check history.edn, which marks them".into(),
             ),
             _ => {}

@@ -117,7 +117,7 @@ fn draft(name: &str, source: Source, survey: &Survey, options: &Options) -> Resu
     let unused = options.unused_by(model)?;
     let draft = match model {
         Model::Register | Model::CasRegister => registers::check(name, source, survey, options),
-        Model::RwRegister | Model::ListAppend => transactions::check(name, source, model, options),
+        Model::RwRegister | Model::ListAppend => transactions::check(name, source, survey, model, options),
         _ => by_key::check(name, source, survey, model, options),
     };
     let mut draft = draft.map_err(|error| error.to_string())?;

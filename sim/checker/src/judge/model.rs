@@ -14,7 +14,7 @@ pub enum Model {
     MultiRegister,
     /// A lock has at most one holder.
     Mutex,
-    /// A read lies between the sums of the acknowledged and of the attempted adds.
+    /// A read has the acknowledged adds and those that earlier reads had, and only adds that were attempted.
     Counter,
     /// The last read has every acknowledged element, and no other than those that were added.
     Set,

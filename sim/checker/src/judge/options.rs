@@ -19,7 +19,7 @@ pub struct Options {
     pub initial: Option<String>,
     /// The guarantee of transactions, if it is not strict serializability.
     pub consistency: Option<Consistency>,
-    /// Whether a stale read of a set, or of a counter with final reads, is a violation.
+    /// Whether a history passes only if one order of its operations, which agrees with real time, explains it.
     pub linearizable: bool,
     /// The money in a bank, if it is not to be taken from the reads.
     pub total_amount: Option<i64>,
@@ -47,16 +47,18 @@ impl Options {
         if let Some(level) = self.consistency.filter(|level| !has_levels && *level != Consistency::default()) {
             return Err(format!("--consistency {level} is for rw-register and list-append, and the model is {model}"));
         }
+        if let Some(level) = self.consistency.filter(|level| self.linearizable && *level != Consistency::default()) {
+            return Err(format!("--consistency {level} allows histories that --linearizable forbids; choose one"));
+        }
         if let Some(wrong) = self.initial().filter(|value| model == Model::Counter && value.whole().is_none()) {
             return Err(format!("--initial of a counter is an integer, and not {}", wrong.excerpt()));
         }
-        let has_no_options = matches!(model, Model::UniqueIds | Model::Queue);
-        let has_no_initial = has_no_options
-            || matches!(model, Model::Mutex | Model::Set | Model::SetFull | Model::Bank | Model::ListAppend);
-        let has_no_stale_reads = has_no_options || has_levels || matches!(model, Model::Set | Model::Bank);
+        let has_initial = matches!(
+            model,
+            Model::Register | Model::CasRegister | Model::MultiRegister | Model::Counter | Model::RwRegister
+        );
         let unused = [
-            ("--initial", self.initial.is_some() && has_no_initial),
-            ("--linearizable", self.linearizable && has_no_stale_reads),
+            ("--initial", self.initial.is_some() && !has_initial),
             ("--total-amount", self.total_amount.is_some() && model != Model::Bank),
             ("--allow-negative-balances", self.allow_negative_balances && model != Model::Bank),
         ];

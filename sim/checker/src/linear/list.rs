@@ -14,7 +14,7 @@
 use std::collections::BTreeMap;
 
 /// Where an operation begins and, if its outcome is known, where it ends.
-pub(super) type Span = (usize, Option<usize>);
+pub(crate) type Span = (usize, Option<usize>);
 
 #[derive(Clone, Copy)]
 struct Node {
@@ -26,7 +26,7 @@ struct Node {
 }
 
 /// A doubly linked list inside one vector.
-pub(super) struct List {
+pub(crate) struct List {
     nodes: Vec<Node>,
     places: Vec<(usize, Option<usize>)>,
     /// For each operation, the node of the next one in its queue.
@@ -35,7 +35,7 @@ pub(super) struct List {
 
 impl List {
     /// All of `spans`, the place in the slice being the name of the operation.
-    pub(super) fn new(spans: &[Span]) -> Self {
+    pub(crate) fn new(spans: &[Span]) -> Self {
         let mut events = Vec::with_capacity(2 * spans.len());
         for (operation, (invoke, answer)) in spans.iter().enumerate() {
             events.push((*invoke, operation, false));
@@ -61,14 +61,14 @@ impl List {
     }
 
     /// Keeps `later` out until `earlier` is lifted. Neither has an answer, and nothing was lifted so far.
-    pub(super) fn queue(&mut self, earlier: usize, later: usize) {
+    pub(crate) fn queue(&mut self, earlier: usize, later: usize) {
         let (place, _) = self.places[later];
         self.unlink(place);
         self.successors.insert(earlier, place);
     }
 
     /// Takes an operation out.
-    pub(super) fn lift(&mut self, operation: usize) {
+    pub(crate) fn lift(&mut self, operation: usize) {
         let (invoke, answer) = self.places[operation];
         self.unlink(invoke);
         if let Some(answer) = answer {
@@ -79,7 +79,7 @@ impl List {
     }
 
     /// Lets the operation that was lifted last back in.
-    pub(super) fn restore(&mut self, operation: usize) {
+    pub(crate) fn restore(&mut self, operation: usize) {
         let (invoke, answer) = self.places[operation];
         if let Some(answer) = answer {
             self.link(answer);
@@ -90,12 +90,12 @@ impl List {
     }
 
     /// Operations that may be placed next; those with an answer in the order of invocation.
-    pub(super) fn available(&self) -> impl Iterator<Item = usize> + '_ {
+    pub(crate) fn available(&self) -> impl Iterator<Item = usize> + '_ {
         self.events().take_while(|(_, is_return)| !is_return).map(|(operation, _)| operation)
     }
 
     /// Everything that is left: operation, and whether this is its return.
-    pub(super) fn events(&self) -> impl Iterator<Item = (usize, bool)> + '_ {
+    pub(crate) fn events(&self) -> impl Iterator<Item = (usize, bool)> + '_ {
         let mut place = 0;
         std::iter::from_fn(move || {
             place = self.nodes[place].after;

@@ -41,6 +41,7 @@ pub(crate) use explain::explain_as;
 pub use explain::{Explanation, explain};
 pub use file::{Format, History, read_text, write_events, write_file};
 pub use json::{operation_json, verdict_json};
+pub(crate) use list::List;
 pub use record::Record;
 pub(crate) use record::Spelling;
 pub(crate) use text::duration;

@@ -10,8 +10,10 @@ mod call;
 pub mod counter;
 pub mod multi_register;
 pub mod mutex;
+mod order;
 pub mod queue;
 pub mod set;
+mod sums;
 pub mod unique_ids;
 
 pub use call::{Call, calls_by_key};

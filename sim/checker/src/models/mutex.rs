@@ -65,7 +65,13 @@ fn violation(calls: &[&Call], wrong: &Call) -> Found {
         }
         _ => {
             let (same, others) = (counted(same, "time"), counted(stretch.len() - same, other));
-            format!(", so it was {done} {same}, and only {others} can lie between")
+            match length {
+                Some(first) => {
+                    let line = stretch[first].lines[0] + 1;
+                    format!(", so from line {line} on it was {done} {same}, and only {others} can lie between")
+                }
+                None => format!(", so it was {done} {same}, and only {others} had begun by then"),
+            }
         }
     };
     let sentence = format!("{} {done} the lock{why}", wrong.client());

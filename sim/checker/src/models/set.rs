@@ -16,8 +16,8 @@ pub enum Reads {
     Last,
     /// All, and only the last and those marked as final must be complete.
     All,
-    /// All, and each must be complete.
-    AllFresh,
+    /// All, and one order of the adds and reads must explain them.
+    Linearizable,
 }
 
 /// The story of one element.
@@ -34,6 +34,12 @@ impl<'c> Element<'c> {
         if self.known.is_none_or(|known| call.ended() < known.ended()) {
             self.known = Some(call);
         }
+    }
+
+    /// Whether `read`, which has the element `count` times, has it too often. A broadcast may deliver a message twice.
+    fn is_duplicated(&self, count: usize, read: &Call) -> bool {
+        let possible = self.adds.iter().filter(|add| !add.is_failed() && add.began() < read.ended());
+        count > 1 && self.adds[0].f == "add" && possible.take(count).count() < count
     }
 
     fn is_known_before(&self, read: &Call) -> bool {
@@ -75,22 +81,71 @@ pub fn check<'c>(calls: &'c [Call<'c>], which: Reads, stale: &mut usize) -> Resu
         if had.count() == known.partition_point(|since| *since < read.began()) {
             continue;
         }
-        if which == Reads::AllFresh {
+        if which == Reads::Linearizable {
             return Ok(missing(read, &elements, "stale read")?.expect("the read lacks an element"));
         }
         *stale += usize::from(which == Reads::All);
+    }
+    if which == Reads::Linearizable
+        && let Some(found) = disorder(&reads, &acknowledged)?
+    {
+        return Ok(found);
     }
     let shows_nothing = members(last)?.is_empty();
     Ok(if shows_nothing { Found::Undecided("no read came after an add that succeeded".into()) } else { Found::Valid })
 }
 
-/// The reads that are marked as final, and the one that ended last, in the order of their ends.
+/// The reads that are marked as final, the one that began last and the one that ended last, in the order of invocation.
 pub fn final_reads<'c>(calls: &'c [Call<'c>]) -> Vec<&'c Call<'c>> {
     let mut reads: Vec<&Call> = calls.iter().filter(|call| call.is_read() && call.is_done()).collect();
-    reads.sort_unstable_by_key(|read| read.ended());
-    let last = reads.last().map(|read| read.ended());
-    reads.retain(|read| read.is_final || Some(read.ended()) == last);
+    let began_last = reads.last().map(|read| read.began());
+    let ended_last = reads.iter().map(|read| read.ended()).max();
+    reads.retain(|read| read.is_final || Some(read.began()) == began_last || Some(read.ended()) == ended_last);
     reads
+}
+
+/// The violation, if reads that are all up to date still have no order.
+///
+/// The set only grows, so of two reads one has all elements of the other, and a read that has an element has each that
+/// was acknowledged before its add began. Together with the other rules, that is enough for an order to exist.
+fn disorder<'c>(reads: &[&'c Call<'c>], acknowledged: &Elements<'c>) -> Result<Option<Found>, HistoryError> {
+    let mut by_size = Vec::new();
+    for read in reads {
+        by_size.push((*read, BTreeSet::from_iter(members(read)?)));
+    }
+    by_size.sort_by_key(|(_, had)| had.len());
+    for [(smaller, few), (larger, many)] in by_size.array_windows() {
+        if let (Some(one), Some(other)) = (few.difference(many).next(), many.difference(few).next()) {
+            let (reader, rival) = (smaller.client(), larger.client());
+            let sentence = format!(
+                "{reader} read the set with {} and without {}, and {rival} read the opposite",
+                one.excerpt(),
+                other.excerpt()
+            );
+            let shown = vec![bar(larger, "with", other)];
+            return Ok(Some(Found::violation("reads that disagree", sentence, bar(smaller, "with", one), shown)));
+        }
+    }
+    let mut by_end: Vec<_> = acknowledged.iter().filter_map(|(one, element)| Some((*one, element.known?))).collect();
+    by_end.sort_unstable_by_key(|(_, add)| add.ended());
+    let mut by_end = by_end.into_iter().peekable();
+    for (read, had) in &by_size {
+        // Each read has all elements of the one before it, so those need no second look.
+        while by_end.next_if(|(one, _)| had.contains(one)).is_some() {}
+        let Some((lacking, add)) = by_end.peek() else { break };
+        if let Some(later) = had.iter().find(|one| acknowledged[*one].possible > add.ended()) {
+            let sentence = format!(
+                "{} read the set with {} and without {}, which {} had added first",
+                read.client(),
+                later.excerpt(),
+                lacking.excerpt(),
+                add.client()
+            );
+            let shown = acknowledged[later].adds.iter().chain([add]).map(|add| add.bar()).collect();
+            return Ok(Some(Found::violation("adds out of order", sentence, bar(read, "without", lacking), shown)));
+        }
+    }
+    Ok(None)
 }
 
 fn added<'c>(calls: &'c [Call<'c>]) -> Elements<'c> {
@@ -125,11 +180,12 @@ fn observe<'c>(read: &'c Call<'c>, elements: &mut Elements<'c>, which: Reads) ->
     for (member, count) in counts {
         let (kind, why) = match elements.get_mut(member) {
             None => ("unexpected element", "which no client added"),
-            Some(Element { possible: usize::MAX, .. }) => ("read of a refused add", "whose add had failed"),
-            Some(element) if element.possible > read.ended() => ("read from the future", "before its add began"),
-            // A broadcast may deliver a message twice.
-            Some(Element { adds, .. }) if which != Reads::Last && count > adds.len() && adds[0].f == "add" => {
-                ("duplicate element", "more often than it was added")
+            Some(Element { adds, .. }) if adds[0].began() > read.ended() => {
+                ("read from the future", "before its add began")
+            }
+            Some(element) if element.possible > read.ended() => ("read of a refused add", "whose add had failed"),
+            Some(element) if which != Reads::Last && element.is_duplicated(count, read) => {
+                ("duplicate element", "more often than it had been added")
             }
             Some(element) => {
                 element.learn(read);

@@ -60,6 +60,7 @@ fn fuzz(formats: &[Format], seed: u64, counts: &mut [usize; 4]) {
         let mut options = Options::default();
         options.model = rng.choice(Model::VARIANTS).copied().filter(|_| rng.u8(..4) == 0);
         options.initial = rng.choice(["0", "{1 2}", "a b"]).filter(|_| rng.u8(..8) == 0).map(String::from);
+        options.linearizable = rng.bool();
         let report = std::panic::catch_unwind(|| check_text("file", &text, &options));
         let report = report.unwrap_or_else(|_| panic!("seed {seed}, {options:?}: {text:?}"));
         // The one pass that judges nothing is Jepsen's for a counter that no client tried to read, and it says so.

@@ -7,6 +7,7 @@ mod fuzz;
 mod known;
 mod linear;
 mod models;
+mod oracle;
 mod package;
 mod scaling;
 #[path = "../../../../tests/support/skipped.rs"]

@@ -36,6 +36,20 @@ fn a_correct_store_passes_and_one_anomaly_fails_in_each_format() {
     }
 }
 
+/// The queue of these histories is a stack, whose order `--linearizable` leaves undecided.
+#[test]
+fn with_linearizable_a_correct_store_passes_and_one_anomaly_fails() {
+    let mut options = Options::default();
+    options.linearizable = true;
+    for (model, seed) in Model::VARIANTS.iter().copied().flat_map(|model| (0..4).map(move |seed| (model, seed))) {
+        let plan = Plan { operations: 600, clients: 5, unknown_percent: 2, ..plan(model, seed, seed % 2 == 1) };
+        let report = check_text("history", &write(&history(plan, seed), Format::Edn), &options);
+        let passed = if model == Model::Queue { Status::Undecided } else { Status::Valid };
+        assert_eq!(report.status, if plan.has_anomaly { Status::Violation } else { passed }, "{}", report.text);
+        assert!(report.json["complete"] != false, "{}", report.text);
+    }
+}
+
 #[test]
 fn timeouts_before_a_violation_leave_it_decided() {
     for model in [Model::CasRegister, Model::MultiRegister] {
@@ -127,6 +141,17 @@ fn mutexes_and_multi_registers_agree_with_brute_force() {
                 let expected = if is_valid { Status::Valid } else { Status::Violation };
                 assert_eq!(report.status, expected, "seed {seed}: {}\n{text}", report.text);
                 counts[usize::from(is_valid)] += 1;
+                if let Some((_, rest)) = report.text.split_once("The marked operation begins on line ") {
+                    let line: usize = rest.split([';', '\n']).next().unwrap().parse().unwrap();
+                    // An event without an answer takes two lines.
+                    let invocations = text.lines().take(line).filter(|line| line.contains(":invoke")).count();
+                    let began = (0..events.len()).filter(|at| events[*at].kind == "invoke").nth(invocations - 1);
+                    let mut until_then = calls(&events);
+                    let end = until_then.iter().find(|call| Some(call.0) == began).unwrap().1;
+                    until_then.retain(|call| Some(call.0) < end);
+                    until_then.iter_mut().for_each(|call| call.1 = call.1.filter(|ended| Some(*ended) <= end));
+                    assert!(!has_order(&until_then, &BTreeMap::new()), "seed {seed}: {}\n{text}", report.text);
+                }
             }
         }
         assert!(counts.iter().all(|count| *count > seeds / 10), "{model}: {counts:?}");

@@ -64,10 +64,14 @@ fn cpu_seconds() -> f64 {
 
 /// Allocations, peak bytes with the text, and seconds of a check.
 fn cost(plan: Plan, seed: u64) -> [f64; 3] {
+    cost_with(plan, seed, &Options::default())
+}
+
+fn cost_with(plan: Plan, seed: u64, options: &Options) -> [f64; 3] {
     let text = write(&history(plan, seed), Format::Edn);
     let began = cpu_seconds();
     HEAP.set(Heap::default());
-    let report = check_text("history", &text, &Options::default());
+    let report = check_text("history", &text, options);
     let heap = HEAP.get();
     let seconds = cpu_seconds() - began;
     assert_eq!(report.status, if plan.has_anomaly { Status::Violation } else { Status::Valid }, "{}", report.text);
@@ -91,9 +95,13 @@ fn median_pair(plan: Plan) -> [[f64; 2]; 2] {
 /// timeouts to compare, which the benchmark has.
 #[test]
 fn eight_times_the_operations_take_at_most_a_fifth_more_for_each() {
-    for &model in Model::VARIANTS {
-        let [small, large] = [150, 1200]
-            .map(|operations| cost(Plan { model, operations, clients: 3, unknown_percent: 0, has_anomaly: false }, 1));
+    // The queue of these histories is a stack, which does not pass with `--linearizable`.
+    let searched = [Model::Counter, Model::SetFull, Model::Bank].map(|model| (model, true));
+    for (model, linearizable) in Model::VARIANTS.iter().map(|model| (*model, false)).chain(searched) {
+        let mut options = Options::default();
+        options.linearizable = linearizable;
+        let plan = |operations| Plan { model, operations, clients: 3, unknown_percent: 0, has_anomaly: false };
+        let [small, large] = [150, 1200].map(|operations| cost_with(plan(operations), 1, &options));
         let growth = [0, 1].map(|measure| large[measure] / small[measure]);
         assert!(growth.iter().all(|growth| *growth <= 8.0 * 1.2), "{model}: allocations and bytes grow by {growth:?}");
     }

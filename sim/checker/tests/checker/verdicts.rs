@@ -199,7 +199,11 @@ fn an_add_to_a_text_is_a_violation_also_without_its_sum() {
 #[test]
 fn a_counter_stays_between_its_bounds() {
     assert_steps("0 :read nil > 0 | 0 :add 1 | 0 :add 1 | 1 :read nil > 2", Valid, "as counter");
-    assert_steps("0 :add 2 | 1 :invoke :add -3 | 2 :invoke :add 4 | 0 :read nil > -1 | 0 :read nil > 6", Valid, "");
+    let unanswered = "0 :add 2 | 1 :invoke :add -3 | 2 :invoke :add 4";
+    assert_steps(&format!("{unanswered} | 0 :read nil > -1 | 0 :read nil > 3"), Valid, "");
+    assert_steps(&format!("{unanswered} | 0 :read nil > 6 | 0 :read nil > 3"), Valid, "");
+    assert_steps(&format!("{unanswered} | 0 :read nil > -1 | 0 :read nil > 6"), Violation, "make that at most 3");
+    assert_steps(&format!("{unanswered} | 0 :read nil > 4"), Violation, "impossible sum");
     assert_steps(
         "0 :add 1 | 0 :add 1 | 1 :read nil > 1",
         Violation,
@@ -207,6 +211,67 @@ fn a_counter_stays_between_its_bounds() {
     );
     assert_steps("0 :invoke :add 1 | 0 :fail :add 1 | 1 :read nil > 1", Violation, "make at most 0");
     assert_steps("1 :read nil > 0 | 1 :read nil > 1 | 0 :add 1", Violation, "counter too high");
+}
+
+fn linearizable(options: &mut Options) {
+    options.linearizable = true;
+}
+
+#[test]
+fn an_add_without_an_answer_excuses_no_loss_once_a_read_has_shown_it() {
+    let shown = "1 :invoke :add 1 | 0 :read nil > 1 | 0 :add 1 | 0 :add 1";
+    for (rest, words) in [("0 :read nil > 3 | 0 :read nil > 2", "had read 3 before"), ("0 :read nil > 2", "at least 3")]
+    {
+        assert_steps(&format!("{shown} | {rest}"), Violation, words);
+        assert_with(linearizable, &history(&format!("{shown} | {rest}")), Violation, words);
+    }
+}
+
+#[test]
+fn a_pass_that_is_less_than_linearizability_says_so() {
+    let during_read = |answer| format!("1 :invoke :read nil | 0 :add 1 | 0 :add 2 | 1 :ok :read {answer}");
+    let transfer = |from, to| format!("1 :transfer {{:from {from} :to {to} :amount 6}}");
+    let read = "0 :read nil > {0 5 1 5}";
+    let two = "0 :enqueue 1 | 0 :enqueue 2";
+    for (steps, status, words) in [
+        (during_read("2"), Violation, "client 1 read 2, which no order"),
+        (during_read("#{2}"), Violation, "with 2 and without 1, which client 0 had added first"),
+        (format!("{read} | 0 :read nil > {{0 4 1 6}}"), Violation, "4 in account 0, but client 0 had read 5 before"),
+        (format!("{read} | {} | {} | {read}", transfer(0, 1), transfer(1, 0)), Violation, "<- overdraft"),
+        (format!("0 :init {{0 11 1 0}} | {} | {read} | {read}", transfer(0, 1)), Violation, "impossible read"),
+        (format!("{read} | 1 :transfer 3 | {read}"), Undecided, "the transfer on line 3 has no :from"),
+        (format!("{two} | 1 :dequeue nil > 1 | 1 :drain nil > [1 2]"), Violation, "duplicate delivery"),
+        (format!("{two} | 1 :dequeue nil | 1 :drain nil > [1 2]"), Violation, "client 1 found the queue empty"),
+        (format!("{two} | 1 :dequeue nil > 2 | 1 :drain nil > [1]"), Undecided, "no FIFO queue"),
+        (format!("{two} | 1 :drain nil > [2 1]"), Undecided, "no FIFO queue"),
+    ] {
+        assert_steps(&steps, Valid, "; --linearizable ");
+        assert_with(linearizable, &history(&steps), status, words);
+    }
+    let opened = format!("0 :init {{0 11 1 0}} | {} | 0 :read nil > [5 6] | 0 :read nil > [5 6]", transfer(0, 1));
+    assert_with(linearizable, &history(&opened), Valid, "");
+    assert_with(linearizable, &history(&format!("{two} | 1 :drain nil > #{{2 1}}")), Valid, "");
+}
+
+#[test]
+fn an_order_that_is_not_proven_is_no_linearizable_pass() {
+    let with = |model: Option<Model>, seconds: Option<u64>| {
+        move |options: &mut Options| {
+            options.linearizable = true;
+            options.model = model;
+            options.time_limit = seconds.map(std::time::Duration::from_secs);
+        }
+    };
+    assert_with(with(None, Some(0)), &history("0 :add 1 | 0 :read nil > 1"), Undecided, "ran out of time");
+    let sums = history("0 :add 1 > 7 | 0 :read nil > 1");
+    assert_with(with(Some(Model::Counter), None), &sums, Undecided, "adds return their sums");
+    let answers_alone = "{:type :ok :process 0 :value [[:append 1 1]]} {:type :ok :process 0 :value [[:r 1 []]]}";
+    assert_with(linearizable, answers_alone, Undecided, "no invocations");
+    let weaker = |options: &mut Options| {
+        options.linearizable = true;
+        options.consistency = "serializable".parse().ok();
+    };
+    assert_with(weaker, &history("0 :txn [[:w 1 1]]"), Unreadable, "choose one");
 }
 
 #[test]
@@ -296,6 +361,7 @@ fn a_set_keeps_its_elements_and_has_no_others() {
         ("0 :add 7 | 1 :read nil > [7 7] | 1 :read nil > [7]", Violation, "duplicate element"),
         ("0 :add [0 7] | 1 :read [0 nil] > [0 [7]]", Valid, ""),
         ("0 :add [0 7] | 1 :read [0 nil] > [7]", Violation, "each pair that was added counts as an element"),
+        ("0 :invoke :add 7 | 0 :fail :add 7 | 1 :read nil > [7] | 0 :add 7", Violation, "read of a refused add"),
         ("0 :broadcast 7 | 1 :read nil > [7 7]", Valid, "as set-full"),
     ] {
         assert_steps(steps, status, words);
@@ -304,6 +370,8 @@ fn a_set_keeps_its_elements_and_has_no_others() {
     assert_text(&stale, Valid, "1 read was stale");
     assert_with(|options| options.linearizable = true, &stale, Violation, "stale read");
     assert_with(|options| options.model = Some(Model::Set), &stale, Valid, "Judged 2 of 3");
+    let slow = history("2 :invoke :read nil | 0 :add 7 | 1 :read nil > [] | 2 :ok :read []");
+    assert_with(|options| options.model = Some(Model::Set), &slow, Violation, "lost element");
 }
 
 #[test]

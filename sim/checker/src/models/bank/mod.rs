@@ -1,18 +1,24 @@
 //! Jepsen's bank: clients move money between accounts, and each read of all balances must show the same total.
 
+mod linearizable;
+mod object;
+
 use std::collections::BTreeSet;
 
 use super::{Call, Found};
 use crate::{
     edn::{Edn, excerpt},
     history::HistoryError,
+    linear::Budget,
+    timeline::Bar,
 };
 
 /// Transfers that a violation shows, the last ones.
 const TRANSFERS_SHOWN: usize = 5;
 
-/// The kind of violation that `allows_negative` removes.
+/// The kinds of violations that `allows_negative` removes.
 pub const NEGATIVE: &str = "negative balance";
+pub const OVERDRAFT: &str = "overdraft";
 
 /// The kind of violation in which two reads disagree, and no total is given that shows which is wrong.
 pub const DIFFERENT: &str = "different totals";
@@ -71,21 +77,40 @@ pub fn check(calls: &[Call], total: Option<i128>, allows_negative: bool) -> Resu
     })
 }
 
+/// As [`check`], and one order of the transfers must explain the balances of all reads.
+pub fn check_linearizable(
+    calls: &[Call],
+    total: Option<i128>,
+    allows_negative: bool,
+    budget: Budget,
+) -> Result<Found, HistoryError> {
+    match check(calls, total, allows_negative)? {
+        Found::Valid => linearizable::check(calls, allows_negative, budget),
+        found => Ok(found),
+    }
+}
+
 /// The total of the first read, which the others must show where none is given.
 pub fn first_total(calls: &[Call]) -> Option<i128> {
     Some(sum(&balances(calls.iter().find(|call| call.is_read() && call.is_done())?).ok()?))
 }
 
 fn violation(kind: &'static str, why: &str, read: &Call, example: Option<&Call>, calls: &[Call]) -> Found {
+    Found::violation(kind, format!("{} read {why}", read.client()), read.bar(), shown(read, example, calls))
+}
+
+/// The last transfers before the end of `wrong`, and another read.
+fn shown(wrong: &Call, read: Option<&Call>, calls: &[Call]) -> Vec<(usize, Bar)> {
     let transfers = calls.iter().rev().filter(|call| !call.is_read() && !call.is_failed());
-    let transfers = transfers.filter(|transfer| transfer.began() < read.ended()).take(TRANSFERS_SHOWN);
-    let bar = |transfer: &Call| match ["amount", "from", "to"].map(|field| transfer.asked.get(field).map(Edn::excerpt))
-    {
+    let transfers = transfers.filter(|transfer| transfer.began() < wrong.ended()).take(TRANSFERS_SHOWN);
+    transfers.map(transfer_bar).chain(read.map(Call::bar)).collect()
+}
+
+fn transfer_bar(transfer: &Call) -> (usize, Bar) {
+    match ["amount", "from", "to"].map(|field| transfer.asked.get(field).map(Edn::excerpt)) {
         [Some(amount), Some(from), Some(to)] => transfer.labelled(format!("transfer {amount} from {from} to {to}")),
         _ => transfer.bar(),
-    };
-    let shown = transfers.map(bar).chain(example.map(Call::bar)).collect();
-    Found::violation(kind, format!("{} read {why}", read.client()), read.bar(), shown)
+    }
 }
 
 /// The accounts of a transfer.

@@ -1,47 +1,108 @@
-//! Jepsen's counter: a read shows all adds that were acknowledged before it began, and perhaps some of the others that
-//! had begun when it ended. Amounts may be negative.
+//! Jepsen's counter: a read shows all adds that were acknowledged before it began or that an earlier read showed, and
+//! perhaps some of the others that had begun when it ended. Amounts may be negative.
 
-use super::{Call, Found};
-use crate::{edn::Edn, history::HistoryError};
+mod object;
+mod subsets;
+
+use super::{
+    Call, Found,
+    order::{Order, search},
+    sums::{Jump, Sums, Valued},
+};
+use crate::{edn::Edn, history::HistoryError, linear::Budget, timeline::Bar};
 
 /// Adds that a violation shows, the last ones.
 const ADDS_SHOWN: usize = 6;
 
-/// Ranges of possible sums that are kept apart. More of them become one range, which allows more.
-const RANGES_MAX: usize = 256;
+/// The promise of a counter.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Guarantee {
+    /// A read that is not marked as final may lack any of the adds, as in Maelstrom.
+    Eventual,
+    /// Each read is up to date, but need not be atomic.
+    FreshReads,
+    /// One order of all calls explains every read.
+    Linearizable,
+}
 
-/// Judges the reads of a counter that begins at `initial`. With `final_only` it is eventually consistent, and a read
-/// that is not marked as final may lack any of the adds.
-pub fn check(calls: &[Call], initial: i128, final_only: bool) -> Result<Found, HistoryError> {
-    let mut adds = Vec::new();
-    for call in calls.iter().filter(|call| !call.is_read() && !call.is_failed()) {
-        adds.push((call, call.asked.whole().ok_or_else(|| call.bad_request("the amount of an add is an integer"))?));
+/// Judges the reads of a counter that begins at `initial`.
+pub fn check(calls: &[Call], initial: i128, guarantee: Guarantee, budget: Budget) -> Result<Found, HistoryError> {
+    let (mut adds, mut reads) = (Vec::new(), Vec::new());
+    for call in calls {
+        if call.is_read() && call.is_done() {
+            reads.push((call, value(call)?));
+        } else if !call.is_read() && !call.is_failed() {
+            let amount = call.asked.whole().ok_or_else(|| call.bad_request("the amount of an add is an integer"))?;
+            adds.push((call, amount));
+        }
     }
+    let must_be_fresh = |read: &Call| guarantee != Guarantee::Eventual || read.is_final;
+    if let Some(found) = out_of_bounds(&adds, &reads, initial, must_be_fresh) {
+        return Ok(found);
+    }
+    if guarantee != Guarantee::Eventual
+        && let Some(jump) = Jump::find(&adds, &reads)
+    {
+        let why = format!("but {}", jump.why("adds"));
+        return Ok(violation(kind(jump.is_too_low()), jump.later, &why, &adds, vec![jump.earlier.0.bar()]));
+    }
+    reads.retain(|(read, _)| must_be_fresh(read));
+    if let Some(read) = subsets::first_impossible_read(&adds, &reads, initial) {
+        let why = "but no choice of the adds that may have happened by then makes that sum";
+        return Ok(violation("impossible sum", read, why, &adds, Vec::new()));
+    }
+    Ok(match guarantee {
+        Guarantee::Eventual if reads.is_empty() => Found::Undecided("no final read succeeded".into()),
+        Guarantee::Eventual | Guarantee::FreshReads => Found::Valid,
+        Guarantee::Linearizable => linearize(&adds, &reads, initial, budget),
+    })
+}
+
+/// The first read that is below the least or above the greatest sum of the adds.
+fn out_of_bounds(
+    adds: &[Valued],
+    reads: &[Valued],
+    initial: i128,
+    must_be_fresh: impl Fn(&Call) -> bool,
+) -> Option<Found> {
     let begun = Sums::new(adds.iter().map(|(add, amount)| (add.began(), *amount)));
     let done = Sums::new(adds.iter().map(|(add, amount)| (add.ended(), *amount)));
-    let last = adds.iter().map(|(add, _)| if add.is_done() { add.ended() } else { add.began() }).max();
-    let final_sums = if final_only { possible_sums(&adds, initial) } else { Vec::new() };
-    let reads = calls.iter().filter(|call| call.is_read() && call.is_done());
-    for read in reads.clone() {
-        let value = value(read)?;
-        let [must_fall, must_rise] = if final_only && !read.is_final { [0, 0] } else { done.before(read.began()) };
+    reads.iter().find_map(|&(read, value)| {
+        let [must_fall, must_rise] = if must_be_fresh(read) { done.before(read.began()) } else { [0, 0] };
         let [may_fall, may_rise] = begun.before(read.ended());
-        let (least, most) = (initial + must_rise + may_fall, initial + must_fall + may_rise);
-        let is_possible = || final_sums.iter().any(|(from, to)| (*from..=*to).contains(&value));
-        let (kind, why) = match value {
-            _ if value < least => ("counter too low", format!("the adds until then make at least {least}")),
-            _ if value > most => ("counter too high", format!("the adds until then make at most {most}")),
-            _ if final_only && read.is_final && last < Some(read.began()) && !is_possible() => {
-                ("impossible sum", "no choice of the adds without an answer makes that sum".into())
-            }
-            _ => continue,
-        };
-        let earlier = adds.iter().rev().filter(|(add, _)| add.began() < read.ended());
-        let shown = earlier.take(ADDS_SHOWN).map(|(add, _)| add.bar()).collect();
-        return Ok(Found::violation(kind, format!("{} read {value}, but {why}", read.client()), read.bar(), shown));
+        let bound = value.clamp(initial + must_rise + may_fall, initial + must_fall + may_rise);
+        if bound == value {
+            return None;
+        }
+        let why = format!("but the adds until then make at {} {bound}", if value < bound { "least" } else { "most" });
+        Some(violation(kind(value < bound), (read, value), &why, adds, Vec::new()))
+    })
+}
+
+fn linearize(adds: &[Valued], reads: &[Valued], initial: i128, budget: Budget) -> Found {
+    let mut all = [adds, reads].concat();
+    all.sort_by_key(|(call, _)| call.began());
+    let calls: Vec<&Call> = all.iter().map(|(call, _)| *call).collect();
+    match search(&calls, &mut object::Counter::new(&all, initial), budget) {
+        Order::Found => Found::Valid,
+        Order::Impossible(wrong) => {
+            let earlier = reads.iter().rev().filter(|(read, _)| read.ended() < calls[wrong].ended());
+            let shown = earlier.take(ADDS_SHOWN).map(|(read, _)| read.bar()).collect();
+            violation("impossible read", all[wrong], "which no order of the operations until then allows", adds, shown)
+        }
+        Order::Spent(spent) => Found::Undecided(format!("the search for an order ran out of {spent}")),
     }
-    let has_final = reads.into_iter().any(|read| read.is_final);
-    Ok(if final_only && !has_final { Found::Undecided("no final read succeeded".into()) } else { Found::Valid })
+}
+
+fn kind(is_too_low: bool) -> &'static str {
+    if is_too_low { "counter too low" } else { "counter too high" }
+}
+
+fn violation(kind: &'static str, wrong: Valued, why: &str, adds: &[Valued], mut shown: Vec<(usize, Bar)>) -> Found {
+    let (read, value) = wrong;
+    let earlier = adds.iter().rev().filter(|(add, _)| add.began() < read.ended());
+    shown.extend(earlier.take(ADDS_SHOWN).map(|(add, _)| add.bar()));
+    Found::violation(kind, format!("{} read {value}, {why}", read.client()), read.bar(), shown)
 }
 
 /// The value of a read that ended before the first add began, which may be where the counter started.
@@ -54,41 +115,4 @@ pub fn first_value(calls: &[Call]) -> Option<i128> {
 fn value(read: &Call) -> Result<i128, HistoryError> {
     let value = if read.answer == Edn::Nil { Some(0) } else { read.answer.whole() };
     value.ok_or_else(|| read.bad_answer("the read of a counter returns an integer"))
-}
-
-/// The sums of the negative and of the positive amounts, after each place in the history.
-struct Sums(Vec<(usize, [i128; 2])>);
-
-impl Sums {
-    fn new(amounts: impl Iterator<Item = (usize, i128)>) -> Self {
-        let mut sums: Vec<_> = amounts.map(|(place, amount)| (place, [amount.min(0), amount.max(0)])).collect();
-        sums.sort_unstable();
-        let mut total = [0, 0];
-        for (_, sum) in &mut sums {
-            total = [total[0] + sum[0], total[1] + sum[1]];
-            *sum = total;
-        }
-        Self(sums)
-    }
-
-    fn before(&self, place: usize) -> [i128; 2] {
-        self.0[..self.0.partition_point(|(at, _)| *at < place)].last().map_or([0, 0], |(_, sum)| *sum)
-    }
-}
-
-/// The ranges of the values that the counter can have in the end.
-fn possible_sums(adds: &[(&Call, i128)], initial: i128) -> Vec<(i128, i128)> {
-    let certain = initial + adds.iter().filter(|(add, _)| add.is_done()).map(|(_, amount)| amount).sum::<i128>();
-    let mut ranges = vec![(certain, certain)];
-    for (_, amount) in adds.iter().filter(|(add, _)| !add.is_done()) {
-        ranges = ranges.iter().flat_map(|(from, to)| [(*from, *to), (from + amount, to + amount)]).collect();
-        ranges.sort_unstable();
-        let is_too_many = ranges.len() > 2 * RANGES_MAX;
-        ranges.dedup_by(|next, kept| {
-            let is_joined = is_too_many || next.0 <= kept.1 + 1;
-            kept.1 = if is_joined { kept.1.max(next.1) } else { kept.1 };
-            is_joined
-        });
-    }
-    ranges
 }

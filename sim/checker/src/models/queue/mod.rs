@@ -6,12 +6,17 @@
 //! So with 1 and 2 enqueued, one such dequeue and an empty drain, an element is lost, although neither is certain to be
 //! the one. If the drain returns 2, the history is undecided.
 
+mod fifo;
+mod linearizable;
+
 use std::collections::BTreeMap;
 
 use super::{Call, Found};
 use crate::{
     edn::{Edn, counted},
     history::{HistoryError, Outcome},
+    linear::Budget,
+    timeline::Bar,
 };
 
 /// Enqueues of a lost element that a violation shows, the last ones. As many dequeues without an answer are shown.
@@ -88,6 +93,14 @@ pub fn check<'c>(calls: &'c [Call<'c>]) -> Result<Found, HistoryError> {
     Ok(if has_delivery { Found::Valid } else { Found::Undecided("no element came out of the queue".into()) })
 }
 
+/// As [`check`], and the history passes only if a FIFO queue that delivers each element once could have given it.
+pub fn check_linearizable<'c>(calls: &'c [Call<'c>], budget: Budget) -> Result<Found, HistoryError> {
+    match check(calls)? {
+        found @ Found::Violation(_) => Ok(found),
+        found => linearizable::check(calls, &elements(calls)?, found, budget),
+    }
+}
+
 fn elements<'c>(calls: &'c [Call<'c>]) -> Result<Elements<'c>, HistoryError> {
     let mut elements = Elements::new();
     for call in calls {
@@ -133,15 +146,23 @@ fn impossible_delivery(elements: &Elements) -> Option<Found> {
         (!is_possible).then_some((value, element, first))
     });
     let (value, element, call) = impossible.min_by_key(|(_, _, call)| call.ended())?;
-    let (kind, why) = match element.possible_enqueues().next() {
-        Some(_) => ("dequeue from the future", "before its enqueue began"),
-        None if element.enqueues.is_empty() => ("unexpected element", "which no client enqueued"),
-        None => ("dequeue of a refused enqueue", "whose enqueue had failed"),
+    let (kind, why) = match element.enqueues.first() {
+        None => ("unexpected element", "which no client enqueued"),
+        Some(first) if first.began() > call.ended() => ("dequeue from the future", "before its enqueue began"),
+        Some(_) => ("dequeue of a refused enqueue", "whose enqueue had failed"),
     };
+    let sentence = format!("{} dequeued {}, {why}", call.client(), value.excerpt());
+    let enqueues = element.enqueues.iter().map(|one| one.bar()).collect();
+    Some(Found::violation(kind, sentence, delivery_bar(call, value), enqueues))
+}
+
+fn delivery_bar(call: &Call, value: &Edn) -> (usize, Bar) {
     let value = value.excerpt();
-    let label = if call.f == "drain" { format!("drain -> a list with {value}") } else { format!("dequeue -> {value}") };
-    let sentence = format!("{} dequeued {value}, {why}", call.client());
-    Some(Found::violation(kind, sentence, call.labelled(label), element.enqueues.iter().map(|one| one.bar()).collect()))
+    call.labelled(if call.f == "drain" {
+        format!("drain -> a list with {value}")
+    } else {
+        format!("dequeue -> {value}")
+    })
 }
 
 /// The violation, if more elements are missing at the last drain than the calls without an answer can have taken.

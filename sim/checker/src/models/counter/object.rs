@@ -1,0 +1,79 @@
+//! A counter as the search for an order sees it.
+
+use std::collections::BTreeMap;
+
+use crate::models::{
+    order::{Object, number},
+    sums::Valued,
+};
+
+pub struct Counter {
+    steps: Vec<Step>,
+    value: i128,
+    can_fall: bool,
+    can_rise: bool,
+}
+
+struct Step {
+    is_read: bool,
+    /// The value of a read, or the amount of an add.
+    number: i128,
+    class: usize,
+}
+
+impl Counter {
+    pub fn new(calls: &[Valued], initial: i128) -> Self {
+        let mut classes = BTreeMap::new();
+        let mut steps = Vec::new();
+        for &(call, value) in calls {
+            let is_read = call.is_read();
+            steps.push(Step { is_read, number: value, class: number(&mut classes, (is_read, value)) });
+        }
+        let can_fall = steps.iter().any(|step| !step.is_read && step.number < 0);
+        let can_rise = steps.iter().any(|step| !step.is_read && step.number > 0);
+        Self { steps, value: initial, can_fall, can_rise }
+    }
+}
+
+impl Object for Counter {
+    fn apply(&mut self, call: usize) -> bool {
+        let step = &self.steps[call];
+        if step.is_read {
+            return step.number == self.value;
+        }
+        self.value += step.number;
+        true
+    }
+
+    fn undo(&mut self, call: usize) {
+        if !self.steps[call].is_read {
+            self.value -= self.steps[call].number;
+        }
+    }
+
+    /// Adds commute, so the placed calls decide the value.
+    fn fingerprint(&self) -> u64 {
+        0
+    }
+
+    fn is_observation(&self, call: usize) -> bool {
+        self.steps[call].is_read
+    }
+
+    fn class(&self, call: usize) -> usize {
+        self.steps[call].class
+    }
+
+    /// The distance that the add leaves to a pending read, if it brings the value closer to one.
+    fn usefulness(&self, call: usize, pending: &[usize]) -> Option<u128> {
+        let next = self.value + self.steps[call].number;
+        let reads = pending.iter().map(|call| &self.steps[*call]).filter(|step| step.is_read);
+        let closer = reads.filter(|read| read.number.abs_diff(next) < read.number.abs_diff(self.value));
+        closer.map(|read| read.number.abs_diff(next)).min()
+    }
+
+    fn is_hopeless(&self, call: usize) -> bool {
+        let Step { is_read, number, .. } = self.steps[call];
+        is_read && (number < self.value && !self.can_fall || number > self.value && !self.can_rise)
+    }
+}

@@ -1,0 +1,183 @@
+//! A FIFO queue as the search for an order sees it. An order proves that a correct store could have given the history.
+//! The lack of one proves no violation, since a queue need not be FIFO, and a drain need not be atomic.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Elements, delivered};
+use crate::{
+    edn::Edn,
+    history::{HistoryError, Outcome},
+    linear::Budget,
+    models::{
+        Call,
+        order::{Object, Order, hash, number, search},
+    },
+};
+
+/// Looks for an order of `calls` in which the elements leave the queue as they entered it.
+pub fn order<'c>(calls: &'c [Call<'c>], elements: &Elements<'c>, budget: Budget) -> Result<Order, HistoryError> {
+    let mut numbers = BTreeMap::new();
+    let (mut judged, mut steps) = (Vec::new(), Vec::new());
+    let mut exits = BTreeMap::new();
+    for call in calls.iter().filter(|call| !call.is_failed()) {
+        steps.push(match (&call.f[..], call.is_done()) {
+            ("enqueue", false) if elements[&call.asked].deliveries.is_empty() => continue,
+            ("enqueue", _) => Step::Enqueue(number(&mut numbers, &call.asked)),
+            ("dequeue", false) => Step::TakeFirst,
+            (_, false) => Step::TakeAll,
+            (_, true) => {
+                let is_ordered = !matches!(call.answer, Edn::Set(_)) || call.f == "dequeue";
+                let mut taken = Vec::new();
+                for (index, value) in delivered(call)?.into_iter().enumerate() {
+                    let element = number(&mut numbers, value);
+                    if elements[value].possible_enqueues().count() == 1 {
+                        let index = if is_ordered { index } else { 0 };
+                        exits.insert(element, Exit { ended: call.ended(), index, began: call.began() });
+                    }
+                    taken.push(element);
+                }
+                if !is_ordered {
+                    taken.sort_unstable();
+                }
+                let leaves_nothing = call.f == "drain" || taken.is_empty();
+                Step::Take { taken, is_ordered, leaves_nothing }
+            }
+        });
+        judged.push(call);
+    }
+    // An element that never came out can only have left through a call without an answer.
+    let unanswered = calls.iter().find(|call| call.f != "enqueue" && call.outcome == Outcome::Unknown);
+    let began = unanswered.map_or(usize::MAX, Call::began);
+    for (value, element) in &numbers {
+        if elements[value].deliveries.is_empty() {
+            exits.insert(*element, Exit { ended: usize::MAX, index: 0, began });
+        }
+    }
+    let mut classes = BTreeMap::new();
+    let classes = steps.iter().map(|step| number(&mut classes, step)).collect();
+    let mut waiting = BTreeMap::new();
+    for exit in exits.values().filter(|exit| exit.ended < usize::MAX) {
+        *waiting.entry((exit.ended, exit.index)).or_default() += 1;
+    }
+    let mut queue = Fifo { steps, classes, exits, waiting, entered: Vec::new(), hashes: vec![0], heads: vec![0] };
+    Ok(search(&judged, &mut queue, budget))
+}
+
+/// The effect of a call. Elements are numbered.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Step {
+    Enqueue(usize),
+    /// A successful dequeue or drain.
+    Take {
+        taken: Vec<usize>,
+        is_ordered: bool,
+        leaves_nothing: bool,
+    },
+    /// A dequeue without an answer.
+    TakeFirst,
+    /// A drain without an answer.
+    TakeAll,
+}
+
+/// When an element came out.
+#[derive(Clone, Copy)]
+struct Exit {
+    began: usize,
+    ended: usize,
+    /// Its index in the answer of a drain.
+    index: usize,
+}
+
+struct Fifo {
+    steps: Vec<Step>,
+    classes: Vec<usize>,
+    /// The exits of the elements that were enqueued once, and of those that never came out.
+    exits: BTreeMap<usize, Exit>,
+    /// How many of the elements that are not enqueued yet came out at each end and index.
+    waiting: BTreeMap<(usize, usize), usize>,
+    /// All elements that were enqueued, also those that have left.
+    entered: Vec<usize>,
+    /// The hash of each prefix of `entered`.
+    hashes: Vec<u64>,
+    /// The number of elements that have left: at first, and after each dequeue or drain.
+    heads: Vec<usize>,
+}
+
+impl Fifo {
+    fn head(&self) -> usize {
+        self.heads[self.heads.len() - 1]
+    }
+
+    /// Refuses an element that would overtake one that came out before it. Without this check, the search would only
+    /// notice at the dequeue, and try all orders of the calls in between.
+    fn enqueue(&mut self, element: usize) -> bool {
+        if let Some(exit) = self.exits.get(&element) {
+            if let Some((&(ended, index), _)) = self.waiting.first_key_value()
+                && (ended < exit.began || ended == exit.ended && index < exit.index)
+            {
+                return false;
+            }
+            let key = (exit.ended, exit.index);
+            if let Some(count @ 2..) = self.waiting.remove(&key) {
+                self.waiting.insert(key, count - 1);
+            }
+        }
+        let index = self.entered.len();
+        self.hashes.push(self.hashes[index] ^ hash((index, element)));
+        self.entered.push(element);
+        true
+    }
+
+    /// Whether a successful call returned `element`, so that no call without an answer can have taken it.
+    fn came_out(&self, element: &usize) -> bool {
+        self.exits.get(element).is_some_and(|exit| exit.ended < usize::MAX)
+    }
+}
+
+impl Object for Fifo {
+    fn apply(&mut self, call: usize) -> bool {
+        let queued = &self.entered[self.head()..];
+        let count = match &self.steps[call] {
+            Step::Enqueue(element) => return self.enqueue(*element),
+            Step::Take { taken, leaves_nothing: true, .. } if taken.len() != queued.len() => return false,
+            Step::Take { taken, is_ordered: true, .. } if queued.starts_with(taken) => taken.len(),
+            Step::Take { taken, is_ordered: false, .. } if BTreeSet::from_iter(queued).into_iter().eq(taken) => {
+                taken.len()
+            }
+            Step::TakeFirst if queued.first().is_some_and(|first| !self.came_out(first)) => 1,
+            Step::TakeAll if !queued.is_empty() && !queued.iter().any(|one| self.came_out(one)) => queued.len(),
+            _ => return false,
+        };
+        self.heads.push(self.head() + count);
+        true
+    }
+
+    fn undo(&mut self, call: usize) {
+        let Step::Enqueue(element) = self.steps[call] else {
+            self.heads.pop();
+            return;
+        };
+        self.entered.pop();
+        self.hashes.pop();
+        if let Some(exit) = self.exits.get(&element).filter(|exit| exit.ended < usize::MAX) {
+            *self.waiting.entry((exit.ended, exit.index)).or_default() += 1;
+        }
+    }
+
+    fn fingerprint(&self) -> u64 {
+        self.hashes[self.entered.len()] ^ self.hashes[self.head()]
+    }
+
+    fn is_observation(&self, call: usize) -> bool {
+        matches!(&self.steps[call], Step::Take { taken, .. } if taken.is_empty())
+    }
+
+    fn class(&self, call: usize) -> usize {
+        self.classes[call]
+    }
+
+    /// [`Self::apply`] already refuses most calls that cannot help.
+    fn usefulness(&self, _call: usize, _pending: &[usize]) -> Option<u128> {
+        Some(0)
+    }
+}

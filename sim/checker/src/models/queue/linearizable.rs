@@ -1,0 +1,98 @@
+//! What a linearizable queue promises beyond at-least-once delivery: each element comes out once, and the queue seems
+//! empty only when it is.
+
+use super::{CALLS_SHOWN, Elements, fifo};
+use crate::{
+    edn::{Edn, counted},
+    history::{HistoryError, Outcome},
+    linear::Budget,
+    models::{Call, Found, order::Order},
+};
+
+/// Judges a queue that has passed the other rules of the model. `otherwise` is their verdict.
+pub fn check<'c>(
+    calls: &'c [Call<'c>],
+    elements: &Elements<'c>,
+    otherwise: Found,
+    budget: Budget,
+) -> Result<Found, HistoryError> {
+    if let Some(found) = duplicate(elements).or_else(|| missed(calls, elements)) {
+        return Ok(found);
+    }
+    if !matches!(otherwise, Found::Valid) {
+        return Ok(otherwise);
+    }
+    Ok(match fifo::order(calls, elements, budget)? {
+        Order::Found => Found::Valid,
+        Order::Impossible(_) => Found::Undecided(
+            "no FIFO queue gives these answers, and the history does not say which order the queue promises".into(),
+        ),
+        Order::Spent(spent) => Found::Undecided(format!("the search for an order ran out of {spent}")),
+    })
+}
+
+/// The first delivery for which no enqueue is left.
+fn duplicate(elements: &Elements) -> Option<Found> {
+    let duplicates = elements.iter().filter_map(|(value, element)| {
+        let enqueues: Vec<&Call> = element.possible_enqueues().collect();
+        let mut deliveries = element.deliveries.clone();
+        deliveries.sort_unstable_by_key(|call| call.ended());
+        let lacks_enqueue =
+            |index: &usize| enqueues.get(*index).is_none_or(|it| it.began() > deliveries[*index].ended());
+        let index = (0..deliveries.len()).find(lacks_enqueue)?;
+        deliveries.truncate(index + 1);
+        Some((value, enqueues, deliveries))
+    });
+    let (value, mut enqueues, deliveries) = duplicates.min_by_key(|(_, _, all)| all.last().map(|call| call.ended()))?;
+    let wrong = deliveries.last()?;
+    enqueues.retain(|enqueue| enqueue.began() < wrong.ended());
+    let sentence = format!(
+        "{} dequeued {}, so it came out {}, but had been enqueued only {}",
+        wrong.client(),
+        value.excerpt(),
+        counted(deliveries.len(), "time"),
+        counted(enqueues.len(), "time")
+    );
+    let enqueues = enqueues.iter().rev().take(CALLS_SHOWN).map(|call| call.bar());
+    let shown = enqueues.chain(deliveries.iter().rev().take(CALLS_SHOWN).map(|call| super::delivery_bar(call, value)));
+    Some(Found::violation("duplicate delivery", sentence, super::delivery_bar(wrong, value), shown.collect()))
+}
+
+/// The first drain or empty dequeue that passed over an element which was in the queue all the time.
+fn missed<'c>(calls: &'c [Call<'c>], elements: &Elements<'c>) -> Option<Found> {
+    let unanswered = calls.iter().find(|call| call.f != "enqueue" && call.outcome == Outcome::Unknown);
+    let unanswered = unanswered.map_or(usize::MAX, Call::began);
+    // Each element is in the queue from the end of its first enqueue until a call begins that may have taken it.
+    let mut stays: Vec<(&Call, usize, &Edn)> = Vec::new();
+    for (value, element) in elements {
+        let Some(enqueue) = element.acknowledged_before(usize::MAX).min_by_key(|call| call.ended()) else { continue };
+        let until = match element.deliveries.iter().map(|call| call.began()).min() {
+            Some(delivery) if element.enqueues.len() == 1 => delivery,
+            delivery => delivery.unwrap_or(usize::MAX).min(unanswered),
+        };
+        stays.push((enqueue, until, value));
+    }
+    stays.sort_unstable_by_key(|(enqueue, ..)| enqueue.ended());
+    let mut stays = stays.into_iter().peekable();
+    let mut longest = None;
+    let finds_end = |call: &&Call| call.f == "drain" || call.f == "dequeue" && call.answer == Edn::Nil;
+    for call in calls.iter().filter(|call| call.is_done()).filter(finds_end) {
+        while let Some(stay) = stays.next_if(|(enqueue, ..)| enqueue.ended() < call.began()) {
+            longest = longest.into_iter().chain([stay]).max_by_key(|(_, until, _)| *until);
+        }
+        if let Some((enqueue, until, value)) = longest
+            && until > call.ended()
+        {
+            let (what, label) = match &call.f[..] {
+                "drain" => ("drained the queue", format!("drain -> a list without {}", value.excerpt())),
+                _ => ("found the queue empty", "dequeue -> nil".into()),
+            };
+            let (client, text, owner) = (call.client(), value.excerpt(), enqueue.client());
+            let sentence = format!("{client} {what}, but {text}, which {owner} had enqueued, had not come out");
+            let later = elements[value].deliveries.iter().take(1).map(|call| super::delivery_bar(call, value));
+            let shown = later.chain([enqueue.bar()]).collect();
+            return Some(Found::violation("missed element", sentence, call.labelled(label), shown));
+        }
+    }
+    None
+}
