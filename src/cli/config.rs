@@ -11,7 +11,7 @@ use crate::text::printable;
 /// `config check`: reports what would stop a start, and the warnings. Of these only likely mistakes fail it. It lists
 /// the sources of the values if they are not all in one file, or if `lists_all`.
 pub fn check(file: Option<PathBuf>, flags: &KeyFlags, lists_all: bool) -> ExitCode {
-    let Loaded { config, warnings, file, values } = match flags.sources(file).load() {
+    let Loaded { config, warnings, file, values } = match flags.load(file) {
         Ok(loaded) => loaded,
         Err(error) => {
             eprintln!("error: {error}");

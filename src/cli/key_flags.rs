@@ -4,7 +4,8 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use crate::config::Sources;
+use super::data_dir;
+use crate::config::{Loaded, Sources, Warning};
 
 /// The flags that set keys. clap does not read their variables, so that `config check` can tell the two apart.
 #[derive(Debug, Clone, Default, Args)]
@@ -27,8 +28,19 @@ pub struct KeyFlags {
 }
 
 impl KeyFlags {
-    /// These flags, the environment and `file`.
-    pub(super) fn sources(&self, file: Option<PathBuf>) -> Sources {
+    /// The configuration from these flags, the environment and `file`.
+    pub(super) fn load(&self, file: Option<PathBuf>) -> Result<Loaded, String> {
+        let mut loaded = self.sources(file).load().map_err(|error| error.to_string())?;
+        let chosen = data_dir::choose(&loaded.config.dir_data, super::is_in_image())?;
+        let given = std::mem::replace(&mut loaded.config.dir_data, chosen.clone());
+        if given != chosen && !given.as_os_str().is_empty() {
+            let why = format!("{given:?} is on no volume; this node keeps its data in {chosen:?}");
+            loaded.warnings.push(Warning::Ignored { file: "the configuration".into(), key: "dir-data".into(), why });
+        }
+        Ok(loaded)
+    }
+
+    fn sources(&self, file: Option<PathBuf>) -> Sources {
         let flags = [
             ("--host", "host", self.host.clone()),
             ("--peers", "peers", self.peers.clone()),

@@ -6,10 +6,17 @@
     reason = "the command line is at the edge: its own clock, files and processes"
 )]
 
+/// Replaces the standard macro in this module and all below it. A message may quote a key, a file or a node's answer,
+/// and a terminal must not obey the control characters in those.
+macro_rules! eprintln {
+    ($($message:tt)+) => { std::eprintln!("{}", crate::text::printable_lines(&format!($($message)+))) };
+}
+
 pub mod cert;
 mod claim;
 pub mod config;
 pub mod ctl;
+mod data_dir;
 pub mod demo;
 mod hook;
 pub mod inspect;
@@ -32,11 +39,16 @@ use std::path::PathBuf;
 use clap::{Args, Parser, Subcommand};
 
 pub use self::key_flags::KeyFlags;
-use crate::config::{ConfigError, Loaded};
+use crate::config::Loaded;
 
 /// A runtime with a thread for each core: more of them would only wake each other.
 fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Runtime::new().expect("the system has threads")
+}
+
+/// Whether this process runs in our container image.
+fn is_in_image() -> bool {
+    std::env::var(crate::config::IN_IMAGE).is_ok_and(|value| value == "true")
 }
 
 /// A distributed, strongly consistent key-value store.
@@ -83,8 +95,8 @@ pub struct NodeArgs {
 
 impl NodeArgs {
     /// The configuration of the node, and the address of its HTTP API.
-    fn load(&self) -> Result<(Loaded, String), ConfigError> {
-        let loaded = self.keys.sources(self.cfg.clone()).load()?;
+    fn load(&self) -> Result<(Loaded, String), String> {
+        let loaded = self.keys.load(self.cfg.clone())?;
         let address = self.addr.clone().or_else(|| loaded.config.http_address.clone());
         Ok((loaded, address.unwrap_or_else(|| format!("127.0.0.1:{}", values::PORT))))
     }
@@ -92,7 +104,7 @@ impl NodeArgs {
 
 /// Lets a `ctl` in the image that names no node ask the one of its container, with that node's secret or certificate.
 pub fn aim_at_own_node(args: &mut ctl::CtlArgs) {
-    if !args.node.is_empty() || std::env::var_os(crate::config::IN_IMAGE).is_none() {
+    if !args.node.is_empty() || !is_in_image() {
         return;
     }
     let lines = own_node::command_lines().into_iter().filter_map(|line| Cli::try_parse_from(line).ok());

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use super::{
     own_address, run_as,
     security::{self, Protection},
-    volatile,
+    volatile::Mounts,
 };
 use crate::{
     config::Config,
@@ -42,7 +42,7 @@ pub async fn preflight(config: &Config) -> Findings {
     findings.addresses(config).await;
     findings.warnings.extend(own_address::doubt(config).await);
     findings.folder(config);
-    findings.warnings.extend(volatile::cause_for(&config.dir_data).map(|why| volatile::warning(&config.dir_data, why)));
+    findings.warnings.extend(Mounts::read().volatility(&config.dir_data).map(|why| why.warning(&config.dir_data)));
     findings
 }
 

@@ -19,7 +19,7 @@ use super::{
     log::Log,
     memory, own_address, run_as,
     security::{self, Protection},
-    volatile,
+    volatile::Mounts,
 };
 use crate::{
     config::{Config, Loaded},
@@ -69,9 +69,9 @@ pub fn serve(args: NodeArgs, log: &Log) -> ExitCode {
         return ExitCode::from(2);
     }
     config.http_address = Some(http_address.clone());
-    config.volatile_data = volatile::cause_for(&config.dir_data);
-    if let Some(why) = config.volatile_data {
-        tracing::warn!("{}", volatile::warning(&config.dir_data, why));
+    if let Some(why) = Mounts::read().volatility(&config.dir_data) {
+        config.volatile_data = Some(why.reason());
+        tracing::warn!("{}", why.warning(&config.dir_data));
     }
     if !config.security.token_auth {
         tracing::warn!("security.token-auth = false: this node checks no tokens, and every client has all rights");

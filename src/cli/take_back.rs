@@ -39,7 +39,7 @@ pub fn take_back(args: TakeBackArgs) -> ExitCode {
 }
 
 fn run(args: TakeBackArgs) -> Result<TakenBack, String> {
-    let config = args.keys.sources(args.cfg).load().map_err(|error| error.to_string())?.config;
+    let config = args.keys.load(args.cfg)?.config;
     if claim::shared_folder(&config.dir_data).is_some() {
         return Err(format!("dir-data = {:?} stands for several folders; name one with --data", config.dir_data));
     }

@@ -1,12 +1,53 @@
-//! Finds out whether a data folder will be lost with its container, or at a reboot.
+//! Finds out whether a directory will be lost with its container, or at a reboot.
 
 use std::{
-    fs,
+    fmt, fs,
     path::{self, Path, PathBuf},
 };
 
 /// Files that Docker and Podman put into each container.
 const CONTAINER_MARKS: [&str; 2] = ["/.dockerenv", "/run/.containerenv"];
+
+/// The reason why the files in a directory will not last.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Volatile {
+    Memory,
+    ContainerLayer,
+    AnonymousVolume,
+    EmptyDir,
+    Tmp,
+}
+
+impl Volatile {
+    /// The end of a sentence about the directory.
+    pub fn reason(self) -> &'static str {
+        match self {
+            Volatile::Memory => "is in memory, and will not outlive a reboot or its container",
+            Volatile::ContainerLayer => "is on no volume, and will not outlive its container",
+            Volatile::AnonymousVolume => "is on a volume without a name, which will not outlive its container",
+            Volatile::EmptyDir => "is on an emptyDir, which will not outlive its pod",
+            Volatile::Tmp => "is under /tmp, and will not outlive a reboot on most systems",
+        }
+    }
+
+    /// The warning for a node with this data directory.
+    pub fn warning(self, dir_data: &Path) -> String {
+        format!("dir-data = {dir_data:?} {self}. To keep the data, name a folder on a disk or on a mounted volume")
+    }
+}
+
+impl fmt::Display for Volatile {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.reason())
+    }
+}
+
+/// The mounts that this process sees. The directories that its methods take need not exist yet.
+pub struct Mounts {
+    /// The text of `/proc/self/mountinfo`.
+    mountinfo: String,
+    has_container_mark: bool,
+}
 
 /// A line of `/proc/self/mountinfo`.
 struct Mount<'a> {
@@ -16,45 +57,53 @@ struct Mount<'a> {
     kind: &'a str,
 }
 
-/// The reason why the files in `dir_data` will not last, if there is one. The folder need not exist yet.
-pub fn cause_for(dir_data: &Path) -> Option<&'static str> {
-    let mounts = fs::read("/proc/self/mountinfo").unwrap_or_default();
-    let has_mark = CONTAINER_MARKS.iter().any(|mark| Path::new(mark).exists());
-    cause(&resolved(dir_data)?, &String::from_utf8_lossy(&mounts), has_mark)
-}
+impl Mounts {
+    pub fn read() -> Mounts {
+        Mounts {
+            mountinfo: String::from_utf8_lossy(&fs::read("/proc/self/mountinfo").unwrap_or_default()).into(),
+            has_container_mark: CONTAINER_MARKS.iter().any(|mark| Path::new(mark).exists()),
+        }
+    }
 
-/// The warning for a folder with this cause.
-pub fn warning(dir_data: &Path, why: &str) -> String {
-    format!("dir-data = {dir_data:?} {why}. To keep the data, name a folder on a disk or on a mounted volume")
+    /// The reason why the files in `directory` will not last, if there is one.
+    pub fn volatility(&self, directory: &Path) -> Option<Volatile> {
+        let directory = resolved(directory)?;
+        let (mount, top) = (self.mount_of(&directory)?, self.mount_of(Path::new("/"))?);
+        // A machine that was made from an image has the mark too, and a whole disk as its root.
+        let is_container =
+            top.kind.contains("overlay") || self.has_container_mark && (top.root != "/" || top.kind == "zfs");
+        let tmp = Path::new("/tmp");
+        if matches!(mount.kind, "tmpfs" | "ramfs" | "devtmpfs") {
+            Some(Volatile::Memory)
+        } else if is_container && mount.point == top.point {
+            Some(Volatile::ContainerLayer)
+        } else if mount.is_anonymous_volume() {
+            Some(Volatile::AnonymousVolume)
+        } else if mount.root.contains("/kubernetes.io~empty-dir/") {
+            Some(Volatile::EmptyDir)
+        } else if !is_container && directory.starts_with(tmp) && tmp.starts_with(&mount.point) {
+            Some(Volatile::Tmp)
+        } else {
+            None
+        }
+    }
+
+    /// The mount point of the file system that has `directory`.
+    pub fn point_of(&self, directory: &Path) -> Option<PathBuf> {
+        Some(self.mount_of(&resolved(directory)?)?.point)
+    }
+
+    fn mount_of(&self, directory: &Path) -> Option<Mount<'_>> {
+        let above = self.mountinfo.lines().filter_map(Mount::parse).filter(|mount| directory.starts_with(&mount.point));
+        // The last of equal mount points hides the others.
+        above.max_by_key(|mount| mount.point.components().count())
+    }
 }
 
 /// The absolute path of `folder` without links, as far as it exists.
 fn resolved(folder: &Path) -> Option<PathBuf> {
     let folder = path::absolute(folder).ok()?;
     folder.ancestors().find_map(|above| Some(above.canonicalize().ok()?.join(folder.strip_prefix(above).ok()?)))
-}
-
-fn cause(folder: &Path, mountinfo: &str, has_mark: bool) -> Option<&'static str> {
-    // The last of equal mount points hides the others.
-    let mount_of = |folder: &Path| {
-        let above = mountinfo.lines().filter_map(Mount::parse).filter(|mount| folder.starts_with(&mount.point));
-        above.max_by_key(|mount| mount.point.components().count())
-    };
-    let (mount, top) = (mount_of(folder)?, mount_of(Path::new("/"))?);
-    // A machine that was made from an image has the mark too, and a whole disk as its root.
-    let is_container = top.kind.contains("overlay") || has_mark && (top.root != "/" || top.kind == "zfs");
-    let tmp = Path::new("/tmp");
-    if matches!(mount.kind, "tmpfs" | "ramfs" | "devtmpfs") {
-        Some("is in memory, and will not outlive a reboot or its container")
-    } else if is_container && mount.point == top.point {
-        Some("is on no volume, and will not outlive its container")
-    } else if mount.is_unnamed_volume() {
-        Some("is on a volume without a name, which will not outlive its container or pod")
-    } else if !is_container && folder.starts_with(tmp) && tmp.starts_with(&mount.point) {
-        Some("is under /tmp, and will not outlive a reboot on most systems")
-    } else {
-        None
-    }
 }
 
 impl Mount<'_> {
@@ -67,11 +116,10 @@ impl Mount<'_> {
         Some(Mount { root, point: point.into(), kind: source.split(' ').next()? })
     }
 
-    /// Whether it is an anonymous volume of Docker, whose name is 64 random digits, or an `emptyDir` of Kubernetes.
-    fn is_unnamed_volume(&self) -> bool {
+    /// The name of an anonymous volume of Docker is 64 random digits.
+    fn is_anonymous_volume(&self) -> bool {
         let name = self.root.strip_suffix("/_data").and_then(|path| path.rsplit('/').next()).unwrap_or_default();
         name.len() == 64 && name.bytes().all(|digit| digit.is_ascii_hexdigit())
-            || self.root.contains("/kubernetes.io~empty-dir/")
     }
 }
 
@@ -107,7 +155,9 @@ mod tests {
             (container, "/database", Some("on no volume")),
             (container, "/unnamed", Some("without a name")),
         ] {
-            let found = cause(Path::new(folder), mounts, true);
+            let found = Mounts { mountinfo: mounts.into(), has_container_mark: true }
+                .volatility(Path::new(folder))
+                .map(Volatile::reason);
             assert_eq!(found.is_some(), expected.is_some(), "{folder}: {found:?}");
             assert!(found.unwrap_or_default().contains(expected.unwrap_or_default()), "{folder}: {found:?}");
         }

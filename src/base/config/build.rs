@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::keys::Config;
 use super::settings::{Origin, Settings};
-use super::units::KB;
+use super::units::{KB, is_loopback};
 
 /// Bytes of a body beside its key and value: the JSON around them, and some escapes.
 const BODY_BYTES_OVER: usize = 64 * KB as usize;
@@ -14,6 +14,10 @@ pub(super) fn build(settings: &Settings) -> Config {
     let mut config = Config::read(&|path| settings.value(path));
     config.http_address.clone_from(&settings.http_address);
     config.cluster_keys = config.cluster.paths().filter(|path| settings.is_given(path)).collect();
+
+    let is_of_source = |key| matches!(settings.origin(key), Some(Origin::Given(_)));
+    let has_role = is_of_source("prophet.prophet-node") || is_of_source("prophet.external-etcd");
+    config.waits_for_replicas = has_role && config.peers.is_empty() && !is_loopback(&config.addr_advertise_raft);
 
     let Config { security, raft, prophet, limits, .. } = &mut config;
     security.is_client_cert_auth_given = settings.is_given("security.client-cert-auth");

@@ -2,13 +2,12 @@
 
 use super::keys::{Fallback, KEYS, KeyInfo};
 
-/// The one key that differs from its default here, so that a node with this file runs.
-const PROPHET_NODE: &str = "prophet.prophet-node";
+/// The keys without which no node runs, and their values here.
+const REQUIRED: [(&str, &str); 2] = [("dir-data", r#""./matrixkv-data""#), ("prophet.prophet-node", "true")];
 
 const HEAD: &str = "\
-# The configuration of a MatrixKV node, every key at its default but one: prophet-node is true, so that this file as
-# it stands starts a cluster of one node. A key behind a `#` is not set: its default follows from something else, or
-# what it is for is not built yet.
+# The configuration of a MatrixKV node. Every key has its default, except for dir-data and prophet-node, which make this
+# file start a cluster of one node. A key behind a `#` is not set, because its default follows from something else.
 ";
 
 /// A complete configuration file with comments. It passes its own check without a warning.
@@ -36,10 +35,10 @@ pub(super) fn how_to_get_one(file: &str) -> String {
 fn entry(key: &KeyInfo) -> String {
     let name = key.name();
     let about = format!("\n# {}\n# Valid: {}.\n", key.meaning, key.kind);
+    if let Some((_, value)) = REQUIRED.iter().find(|(path, _)| *path == key.path) {
+        return format!("{about}# Default: {}.\n{name} = {value}\n", key.default);
+    }
     match key.default {
-        Fallback::Value(_) if key.path == PROPHET_NODE => {
-            format!("{about}# Default: {}.\n{name} = true\n", key.default)
-        }
         Fallback::Value(toml) => format!("{about}{name} = {toml}\n"),
         default => format!("{about}# Default: {default}.\n# {name} =\n"),
     }

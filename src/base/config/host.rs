@@ -27,7 +27,7 @@ const PORTS: [(&str, &str, u16, &str); 5] = [
 ];
 
 /// The volume of the image.
-pub(super) const IMAGE_DATA: &str = "/data/matrixkv";
+pub const IMAGE_DATA: &str = "/data/matrixkv";
 /// For IPv6 and IPv4.
 pub(super) const ALL_INTERFACES: &str = "[::]";
 

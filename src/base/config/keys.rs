@@ -460,6 +460,10 @@ pub struct ClusterSettings {
     pub avoid_leaders: Vec<String>,
     /// Leaders go to the stores with all these labels.
     pub prefer_leaders: Vec<(String, String)>,
+    /// The generation to which a restore from a backup has raised all shards; zero without one. A generation is the
+    /// high bits of a key's version. No administrator sets this. It travels with the settings so that it survives the
+    /// loss of Prophet's majority.
+    pub first_generation: u64,
 }
 
 crate::tagged_fields!(ClusterSettings {
@@ -481,6 +485,7 @@ crate::tagged_fields!(ClusterSettings {
         avoid_leaders,
         prefer_leaders,
     ],
+    2 => first_generation,
 });
 
 /// `merge_after` in a cluster or an encoding without that setting. It never changes, whatever a file's default is.

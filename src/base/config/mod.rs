@@ -32,11 +32,13 @@ mod variables;
 
 use std::path::Path;
 
-pub use cluster::{HEARTBEATS_IN_DOWN_TIME, SHARD_CAPACITY_MAX, SHARD_CAPACITY_MIN, SettingInfo};
+pub use cluster::{HEARTBEATS_IN_DOWN_TIME, SHARD_CAPACITY_MAX, SHARD_CAPACITY_MIN, SettingInfo, ZONE_LABEL, has_zone};
 pub use default_toml::default_toml;
 pub use error::{ConfigError, Overruled, Warning, toml_error};
+pub use host::IMAGE_DATA;
 pub use keys::*;
 pub use kind::Kind;
+pub use overrides::has_data;
 pub use sources::{Loaded, SourcedValue, Sources};
 pub use units::{NotAUrl, host_port, parse_duration, parse_size, read_duration};
 pub use variables::{IN_IMAGE, variables};

@@ -47,7 +47,7 @@ pub(super) fn hidden_folders(
 ) -> Vec<Warning> {
     let Some(source) = overriding_source(file, settings, "dir-data") else { return Vec::new() };
     let mut folders = BTreeSet::new();
-    if !start.lacks_file {
+    if of_file.is_given("dir-data") {
         folders.insert(of_file.text("dir-data"));
     } else if start.is_in_image {
         folders.insert(host::IMAGE_DATA.into());
@@ -113,6 +113,6 @@ fn is_same(one: &Path, other: &Path) -> bool {
 }
 
 /// Whether the folder has a data file of a store or of Prophet, also one that was set aside.
-fn has_data(folder: &Path) -> io::Result<bool> {
+pub fn has_data(folder: &Path) -> io::Result<bool> {
     Ok(folder.read_dir()?.flatten().any(|entry| entry.path().extension().is_some_and(|it| it == "redb")))
 }

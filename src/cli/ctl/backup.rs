@@ -23,7 +23,11 @@ use super::{
 use crate::{
     api::export::{BackupCommand, ExportedMetadata},
     backup::{Backup, Copied, Header, Moments, Pace, Place, Progress, Storage, back_up_since, is_file_of_backup},
-    cli::out::{self, print_line},
+    cli::{
+        is_in_image,
+        out::{self, print_line},
+        volatile::{Mounts, Volatile},
+    },
     client::{http::Answer, tool::parse},
     env::Env,
     http::export::BYTES_MAX,
@@ -75,6 +79,10 @@ pub struct BackupArgs {
     /// and to be resumed
     #[arg(long, value_name = "FILE")]
     pub(super) identity: Option<PathBuf>,
+    /// In our image, accept a DIR that is lost with its container, because you will copy the files out, as with
+    /// `docker cp`
+    #[arg(long, conflicts_with = "verify")]
+    pub(super) copy_out: bool,
     /// Only check the files of the backup in DIR and of its chain, without a cluster; exit code 1 if one is damaged
     #[arg(long, group = "timed", conflicts_with_all = ["rate", "per_shard"])]
     pub(super) verify: bool,
@@ -105,6 +113,27 @@ impl BackupArgs {
             }
             Some(_) if !self.since.is_empty() => Err("--at and --since exclude each other"),
             _ => Ok(()),
+        }
+    }
+
+    /// Refuses a directory that is lost with a container of our image. Other directories that will not last may be meant
+    /// as a step on the way, as in a CI job, and get a warning.
+    pub(super) fn check_directory(&self) -> Result<(), String> {
+        let directory = place(&self.dir)?;
+        if self.verify || self.copy_out || directory.to_string_lossy().starts_with("s3://") {
+            return Ok(());
+        }
+        match Mounts::read().volatility(&directory) {
+            Some(why @ (Volatile::ContainerLayer | Volatile::AnonymousVolume)) if is_in_image() => Err(format!(
+                "{} {why}, so no backup is made. Name a directory on a mounted volume, or add --copy-out if you will \
+                 copy the files out of the container",
+                shown(&directory)
+            )),
+            Some(why) => {
+                eprintln!("matrixkv: warning: {} {why}; copy the backup elsewhere", shown(&directory));
+                Ok(())
+            }
+            None => Ok(()),
         }
     }
 

@@ -14,7 +14,7 @@ use ring::digest::{SHA256, digest};
 use self::{authority::Subject, secret::Secret, trust::TrustedCallers};
 use super::own_address::resolve;
 use crate::{
-    config::{Config, IN_IMAGE, SecurityConfig},
+    config::{Config, SecurityConfig},
     env::real::{CallerFilter, Tls, TlsFiles},
 };
 
@@ -57,8 +57,7 @@ pub async fn protect(config: &mut Config) -> Result<Protection, String> {
     }
 
     // A pod's network is shared by all pods of the cluster, whoever runs them.
-    let is_in_container = std::env::var(IN_IMAGE).is_ok_and(|value| value == "true")
-        && std::env::var_os("KUBERNETES_SERVICE_HOST").is_none();
+    let is_in_container = super::is_in_image() && std::env::var_os("KUBERNETES_SERVICE_HOST").is_none();
     if is_exposed && !is_in_container && security.trusted_networks.is_empty() {
         return Err(format!(
             "this node has no credentials, and its {} is not a loopback address. {REMEDIES}",

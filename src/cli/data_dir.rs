@@ -1,0 +1,65 @@
+//! Chooses the data directory of a node. No default puts data where a reboot or a new container would lose them, and no
+//! node starts empty beside data that it may have been meant to use. Data are never moved.
+
+use std::path::{Path, PathBuf};
+
+use super::volatile::{Mounts, Volatile};
+use crate::config::{IMAGE_DATA, has_data};
+
+/// The default of releases up to 0.1.7, and the value in the tutorial's files.
+const OLD_DEFAULT: &str = "/tmp/matrixkv";
+
+/// The directory of a node whose `dir-data` is `given`, which is empty if no source sets it.
+pub fn choose(given: &Path, is_in_image: bool) -> Result<PathBuf, String> {
+    let volume = Path::new(IMAGE_DATA);
+    let directory = if given.as_os_str().is_empty() {
+        if holds_data(OLD_DEFAULT.as_ref()) {
+            return Err(format!(
+                "dir-data is not set, and its former default {OLD_DEFAULT} holds a node's data. Move them to a \
+                 directory that outlives a reboot, and name it with --data"
+            ));
+        }
+        if !is_in_image {
+            return Err("a node needs a data directory: name one with --data, or with the key dir-data".into());
+        }
+        volume
+    } else {
+        given
+    };
+    if !is_in_image {
+        return Ok(directory.into());
+    }
+
+    let mounts = Mounts::read();
+    let is_on_root = |directory: &Path| mounts.point_of(directory).is_none_or(|point| point == Path::new("/"));
+    let directory = if is_on_root(directory) && !is_on_root(volume) {
+        match (holds_data(directory), holds_data(volume)) {
+            (false, _) => volume,
+            (true, false) => directory,
+            (true, true) => {
+                return Err(format!(
+                    "dir-data = {directory:?} is on no volume, and both it and the volume {IMAGE_DATA} hold a node's \
+                     data. Set dir-data to {IMAGE_DATA}, or remove the data that are outdated"
+                ));
+            }
+        }
+    } else {
+        directory
+    };
+    if mounts.volatility(directory) == Some(Volatile::AnonymousVolume)
+        && !holds_data(directory)
+        && let Some(point) = mounts.point_of(directory)
+        && let Some(hidden) = point.parent().filter(|above| !is_on_root(above))
+    {
+        return Err(format!(
+            "the mount at {} would stay empty, since an anonymous volume at {} hides it. Mount it at {IMAGE_DATA} instead",
+            hidden.display(),
+            point.display()
+        ));
+    }
+    Ok(directory.into())
+}
+
+fn holds_data(directory: &Path) -> bool {
+    has_data(directory).unwrap_or(false)
+}
