@@ -277,6 +277,10 @@ pub struct Knobs {
     /// Whether the nodes have `host`, `peers` and a `shutdown-delay`. A build before cluster version 13 knows none of them.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_peers: bool,
+    /// Whether nodes without `peers` serve no key until the shards are replicated, as those on several machines do. It
+    /// has no effect with `old-builds`, or with fewer nodes than replicas.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub waits_for_replicas: bool,
     /// Whether an upgrade with `old-builds` uses `hold-upgrade`. An administrator then finishes the upgrade at about
     /// `heal-at`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -470,6 +474,11 @@ impl Knobs {
     /// Whether the nodes find each other by the key `peers`.
     pub fn uses_peers(&self) -> bool {
         self.has_peers && self.all_know(ClusterVersion::REPAIRS)
+    }
+
+    /// Whether `waits_for_replicas` has its effect.
+    pub(crate) fn role_files_wait(&self) -> bool {
+        self.waits_for_replicas && !self.has_peers && !self.old_builds && self.nodes >= self.replicas
     }
 
     /// The time for which a node goes on as usual after it is asked to stop.

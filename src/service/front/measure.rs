@@ -98,6 +98,10 @@ impl<E: Env> Front<E> {
         let timed =
             Timed { front: self, kind, subject, began: self.env.now(), outcome: "abandoned", may_show_outage: true };
         // An `async fn` would have space for the request twice.
+        let request = match self.router.demand_serving() {
+            Ok(()) => request.left_future(),
+            Err(error) => std::future::ready(Err(error)).right_future(),
+        };
         request.inspect(move |result| timed.end(result, bytes))
     }
 

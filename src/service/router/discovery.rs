@@ -65,6 +65,9 @@ pub struct Standing {
     pub had_cluster: bool,
     /// Whether it has `peers`, and takes writes.
     pub takes_writes: bool,
+    /// Whether it serves keys, with or without `peers`.
+    #[serde(default)]
+    pub serves: bool,
     /// Its data folder; 0 from an older build.
     #[serde(default)]
     pub node: u64,

@@ -8,7 +8,7 @@ mod upgrade;
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex, MutexGuard,
+        Arc, Mutex, MutexGuard, OnceLock,
         atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     },
 };
@@ -21,6 +21,7 @@ use crate::{
     health::JOIN_CLUSTERS,
     mutex::lock,
     restore::{Restore, Wait},
+    types::Instant,
 };
 
 /// The trouble of a node that is [`State::CutOff`].
@@ -74,6 +75,8 @@ pub(crate) struct NodeStatus {
     /// Whether `why_no_writes` has a reason. Each write looks at this, and takes no lock.
     is_starting: AtomicBool,
     why_no_writes: Mutex<Option<String>>,
+    /// The start of a node with a role file and a new data directory. It refuses reads as long as it refuses writes.
+    start_with_role: OnceLock<Instant>,
     is_cut_off: AtomicBool,
     /// Wakes the ports when `is_cut_off` changes.
     contact_changed: Notify,
@@ -112,10 +115,14 @@ impl NodeStatus {
         }
     }
 
-    /// The check of `/ready` that fails because of the state, if one does.
+    /// The check of `/ready` that has trouble because of the state, if one has.
     pub fn failed_check(&self) -> Option<Check> {
         let (name, trouble) = match self.state() {
             State::Stopping => ("shutdown", "this node is shutting down".into()),
+            // The nodes that it waits for may start only once it is ready, as with `depends_on` in a Compose file.
+            State::Starting(why) if self.start_with_role.get().is_some() => {
+                return Some(Check { name: "replication", is_needed: false, trouble: Some(why) });
+            }
             State::Starting(why) => ("replication", why),
             State::CutOff => ("shards", NO_SERVICE.into()),
             State::DiskFull | State::Serving => return None,
@@ -145,6 +152,18 @@ impl NodeStatus {
     pub fn refuse_writes(&self, lack: &str) {
         *lock(&self.why_no_writes) = Some(format!("the cluster takes writes once it is replicated, and {lack}"));
         self.is_starting.store(true, Relaxed);
+    }
+
+    /// Makes [`Self::refuse_writes`] cover reads too. A node without a list of peers may have founded a second cluster
+    /// after it has lost its data directory, and would then call every key missing.
+    pub fn refuse_reads_too(&self, start: Instant) {
+        self.start_with_role.get_or_init(|| start);
+    }
+
+    /// The time at which this node has started, if it refuses reads too at present.
+    #[inline]
+    pub fn serves_no_key_since(&self) -> Option<Instant> {
+        if self.is_starting.load(Relaxed) { self.start_with_role.get().copied() } else { None }
     }
 
     /// Writes pass from now on.

@@ -169,7 +169,7 @@ fn with_nodes(case: &Case, nodes: usize) -> Case {
 /// Unusual knobs, which may have nothing to do with the failure.
 fn knobs(judge: &mut Judge<'_>, best: &mut Failing) {
     let good = Links { loss: 0.0, duplicate: 0.0, late: 0.0, ..best.case.knobs.links };
-    let changes: [&dyn Fn(&mut Knobs); 17] = [
+    let changes: [&dyn Fn(&mut Knobs); 18] = [
         &|knobs| knobs.of_workloads.clear(),
         &|knobs| knobs.thresholds.clear(),
         &|knobs| knobs.cpu_slowdown = 0,
@@ -180,6 +180,7 @@ fn knobs(judge: &mut Judge<'_>, best: &mut Failing) {
         &|knobs| knobs.split_load = 0,
         &|knobs| knobs.merge_after = Duration::ZERO,
         &|knobs| knobs.has_peers = false,
+        &|knobs| knobs.waits_for_replicas = false,
         &|knobs| knobs.holds_upgrade = false,
         &|knobs| knobs.large_value_bytes = 0,
         &|knobs| knobs.links = good,

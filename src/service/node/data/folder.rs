@@ -133,12 +133,12 @@ impl Folder {
                 put(env, &engine, RESTORE, encode(&restores)).await?;
             }
         }
-        let has_peers = !config.peers.is_empty();
+        let waits = !config.peers.is_empty() || config.waits_for_replicas;
         // Before the record, or a crash between the two would leave a folder that seems to be past the wait.
-        if has_peers && record.as_ref().is_none_or(|record| record.store.is_none()) {
+        if waits && record.as_ref().is_none_or(|record| record.store.is_none()) {
             put(env, &engine, FORMING, vec![1]).await?;
         }
-        let is_forming = has_peers && engine.view().get(Table::Meta, FORMING)?.is_some();
+        let is_forming = waits && engine.view().get(Table::Meta, FORMING)?.is_some();
         let mut record = admit(env, config, build, record)?;
         record.begin_version(&engine, prophet.as_ref());
         let mut folder = Folder { engine, prophet, record, address_book, policy, is_forming, restores, refusal, users };

@@ -1,12 +1,15 @@
 //! A cluster begins with one replica of everything. A node with `peers` and a new folder refuses writes until the
-//! shards and Prophet are replicated, so that no acknowledged write depends on one disk.
+//! shards and Prophet are replicated, so that no acknowledged write depends on one disk. A node with a role file does not
+//! know how many nodes there will be. It serves no key until the shards have `max-replicas` voters.
 //!
 //! That holds once. A cluster that later lacks replicas takes writes as any other, also through a node that is new:
 //! such a node learns from a peer that the first time is over. A row in the folder marks the wait across restarts.
 
 use std::{sync::Arc, time::Duration};
 
-use super::peer_list;
+use futures_util::future::join_all;
+
+use super::peer_list::{self, ANSWER_TIMEOUT_MIN};
 use crate::{
     env::Env,
     health::REDUNDANT,
@@ -14,7 +17,7 @@ use crate::{
     node::{NodeError, context::Context, data::folder::end_forming},
     planted,
     probe::probe,
-    router::ClusterStatus,
+    router::{ClusterStatus, fetch_standing},
     types::KeyRange,
 };
 
@@ -58,6 +61,21 @@ async fn has_been_replicated<E: Env>(context: &Context<E>) {
         if cluster.is_none() {
             continue;
         }
+        if context.config.waits_for_replicas {
+            let members = context.router.status().await.members;
+            let asked =
+                members.iter().map(|member| fetch_standing(&context.env, &member.client_url, ANSWER_TIMEOUT_MIN));
+            if join_all(asked)
+                .await
+                .iter()
+                .flatten()
+                .flatten()
+                .any(|member| member.serves && member.cluster_id == cluster.0)
+            {
+                return;
+            }
+            continue;
+        }
         let answers = rounds.ask(context).await;
         if answers.iter().flatten().flatten().any(|peer| peer.takes_writes && peer.cluster_id == cluster.0) {
             return;
@@ -65,7 +83,7 @@ async fn has_been_replicated<E: Env>(context: &Context<E>) {
     }
 }
 
-/// The first thing that keeps a cluster of so many `peers` from being replicated.
+/// The first thing that keeps a cluster of so many `peers` from being replicated. A node with a role file has none.
 fn lack(status: &ClusterStatus, peers: usize, max_replicas: usize) -> Option<String> {
     if !status.fresh {
         return Some("Prophet does not answer".into());
@@ -74,9 +92,15 @@ fn lack(status: &ClusterStatus, peers: usize, max_replicas: usize) -> Option<Str
     if members < wanted {
         return Some(format!("Prophet has {members} of {wanted} members"));
     }
-    let wanted = peers.min(max_replicas);
+    let wanted = if peers == 0 { max_replicas } else { peers.min(max_replicas) };
     if let Some(route) = status.routes.iter().find(|route| route.shard.voters().count() < wanted) {
-        return Some(format!("{} has {} of {wanted} replicas", route.shard.id, route.shard.voters().count()));
+        let voters = route.shard.voters().count();
+        let remedy = format!("; start more nodes, or run `matrixkv ctl config set max-replicas {voters}`");
+        return Some(format!(
+            "{} has {voters} of {wanted} replicas{}",
+            route.shard.id,
+            if peers == 0 { &remedy } else { "" }
+        ));
     }
     let ranges = status.routes.iter().map(|route| route.shard.range.clone()).collect();
     (!KeyRange::all().without(ranges).is_empty()).then(|| "some keys have no shard yet".into())

@@ -153,6 +153,7 @@ mod tests {
             cluster_id,
             had_cluster: false,
             takes_writes: false,
+            serves: false,
             node: 0,
             incarnation: 0,
         }

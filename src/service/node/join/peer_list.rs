@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// The time for a peer's answer, at first and at most. It includes a look-up and a handshake with a distant node.
-const ANSWER_TIMEOUT_MIN: Duration = Duration::from_secs(4);
+pub(super) const ANSWER_TIMEOUT_MIN: Duration = Duration::from_secs(4);
 const ANSWER_TIMEOUT_MAX: Duration = Duration::from_secs(32);
 
 /// The answer of a peer: `None` from an older build, and an error with the cause of silence.
@@ -48,6 +48,7 @@ pub(in crate::node) fn standing<E: Env>(context: &Context<E>, had_cluster: bool)
         cluster_id: identity.cluster.0,
         had_cluster,
         takes_writes: !peers.is_empty() && context.status().why_no_writes().is_none(),
+        serves: context.status().why_no_writes().is_none(),
         node: identity.node.0,
         incarnation: identity.incarnation.0,
     }
@@ -154,6 +155,7 @@ mod tests {
             cluster_id: 0,
             had_cluster: false,
             takes_writes: false,
+            serves: false,
             node: 0,
             incarnation: 0,
         };

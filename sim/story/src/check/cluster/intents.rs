@@ -58,6 +58,8 @@ pub struct Intents {
     pub damage: Damage,
     /// The number of nodes in the key `peers`, if the nodes have that key.
     pub peers: Option<usize>,
+    /// Whether nodes without that key take no write until the shards have `max-replicas` voters.
+    pub waits_for_replicas: bool,
     /// The newest version that each node's build knows, once it has been started.
     pub builds: BTreeMap<usize, ClusterVersion>,
     /// Whether the cluster may have a version that keeps no remnants.

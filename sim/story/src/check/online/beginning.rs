@@ -1,6 +1,6 @@
 //! The beginning of a cluster, and of a new version. With `peers` no cluster is founded while a peer has never run, and
-//! no key is written before the shards and Prophet are replicated. While an upgrade is held, nothing of the new version
-//! is used.
+//! no key is written before the shards and Prophet are replicated. Nodes with role files wait for the shards alone. While
+//! an upgrade is held, nothing of the new version is used.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -37,9 +37,11 @@ impl Check for Beginning {
             Fact::Wrote { shard, .. } if !self.has_written => {
                 self.has_written = true;
                 let (voters, members) = (self.voters.get(shard).copied().unwrap_or(0), model.member_replicas.len());
-                let (peers, replicas) =
-                    (intents.peers?, intents.settings.numbers("max-replicas", Duration::ZERO).min()?);
-                let is_early = voters < peers.min(replicas as usize) || members < peers.min(3);
+                let replicas = intents.settings.numbers("max-replicas", Duration::ZERO).min()? as usize;
+                let is_early = match intents.peers {
+                    Some(peers) => voters < peers.min(replicas) || members < peers.min(3),
+                    None => intents.waits_for_replicas && voters < replicas,
+                };
                 let why =
                     || format!("a key is written when {shard} has {voters} voters, and Prophet {members} members");
                 return is_early.then(|| (Invariant::Administration, why()));
