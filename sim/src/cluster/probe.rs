@@ -41,7 +41,8 @@ impl Wanted {
         let shown = settings::shown(&get(cluster, someone(cluster)?, "/config").await?)?;
         let value = |key: &str| shown.get(key).ok_or_else(|| format!("the settings lack {key}"));
         let is_long = |key| value(key).map(|time| parse_duration(time) >= Some(LONG_DOWN_TIME));
-        let moves_apart = value("location-labels")?.contains("zone") && value("resource-schedule-limit")? != "0";
+        let labels = value("location-labels")?;
+        let moves_apart = (labels.contains("zone") || labels == "[]") && value("resource-schedule-limit")? != "0";
         Ok(Wanted {
             replicas: value("max-replicas")?.parse().map_err(|error| format!("max-replicas: {error}"))?,
             zones: if moves_apart { knobs.zones } else { 0 },

@@ -85,6 +85,14 @@ impl Field<'_> {
     }
 }
 
+/// The label that places replicas without the setting `location-labels`.
+pub const ZONE_LABEL: &str = "zone";
+
+/// Whether a store with these labels has [`ZONE_LABEL`].
+pub fn has_zone(labels: &[(String, String)]) -> bool {
+    labels.iter().any(|(name, _)| name == ZONE_LABEL)
+}
+
 impl ClusterSettings {
     /// All settings with their keys, in the order of display.
     fn fields(&mut self) -> [(&'static str, Field<'_>); 16] {
@@ -188,6 +196,12 @@ impl ClusterSettings {
     /// Whether a store with these labels is one that `prefer-leaders` names. Without that setting each one is.
     pub fn prefers(&self, labels: &[(String, String)]) -> bool {
         self.prefer_leaders.iter().all(|wanted| labels.contains(wanted))
+    }
+
+    /// The labels by which replicas are kept apart: `location-labels`, or else `zone` if all stores in use have it.
+    pub fn placement_labels(&self, all_have_zone: bool) -> &[String] {
+        static ZONE: std::sync::LazyLock<[String; 1]> = std::sync::LazyLock::new(|| [ZONE_LABEL.into()]);
+        if self.location_labels.is_empty() && all_have_zone { &*ZONE } else { &self.location_labels }
     }
 
     /// The silence after which a replica is replaced: the shorter one of the two down-times.

@@ -23,6 +23,7 @@ use crate::{
     },
     cli::out,
     client::denials::Denials,
+    config::ZONE_LABEL,
     env::Env,
     health::REDUNDANT,
     types::Instant,
@@ -218,8 +219,10 @@ impl Wishes {
     /// whatever their disks are.
     fn holders<'a>(&self, stores: &[&'a Store]) -> Vec<Vec<&'a Store>> {
         let mut zones: BTreeMap<_, Vec<&Store>> = BTreeMap::new();
+        let by_default = stores.iter().all(|store| store.labels.iter().any(|(name, _)| name == ZONE_LABEL));
+        let label = self.location_labels.first().map(String::as_str).or(by_default.then_some(ZONE_LABEL));
         for store in stores {
-            let zone = store.labels.iter().find(|(name, _)| self.location_labels.first() == Some(name));
+            let zone = store.labels.iter().find(|(name, _)| label == Some(name));
             zones.entry(zone).or_default().push(store);
         }
         let sizes: BTreeSet<usize> = zones.values().map(Vec::len).collect();
@@ -301,8 +304,10 @@ mod tests {
             assert_eq!(judge_shares(&shards, &stores.each_ref(), &spacious, 10.0), None);
         }
         let judge = |wishes: &Wishes| judge_shares(&shards, &stores.each_ref(), wishes, 10.0).unwrap_or_default();
-        let mut wishes = Wishes::default();
+        let mut wishes = Wishes { location_labels: vec!["rack".into()], ..Wishes::default() };
         assert!(judge(&wishes).starts_with("store 1 has 12 replicas"));
+        wishes.location_labels.clear();
+        assert!(judge(&wishes).starts_with("store 1 has 6 leaders"));
         wishes.location_labels = vec!["zone".into()];
         assert!(judge(&wishes).starts_with("store 1 has 6 leaders"));
         wishes.avoid_leaders = vec!["node3".into(), "node4".into()];

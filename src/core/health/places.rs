@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{RollCall, list, shards::Seen};
 use crate::{
-    config::ClusterSettings,
+    config::{ClusterSettings, has_zone},
     released::sentences::ZONES_HELP,
     types::{ShardId, StoreId},
     wire::{Problem, ProblemCode, Severity, SlowCause, SlowStore, StoreInfo, StoreState},
@@ -19,7 +19,8 @@ impl RollCall {
         let mut problems: Vec<_> = self.slow.iter().filter_map(|slow| self.slow_store(slow)).collect();
         if let Some(settings) = &self.settings {
             problems.extend(self.void_wishes(settings));
-            problems.extend(settings.location_labels.first().and_then(|label| self.crowded(label, shards)));
+            let labels = settings.placement_labels(self.in_use().all(|info| has_zone(&info.labels)));
+            problems.extend(labels.first().and_then(|label| self.crowded(label, shards)));
         }
         problems
     }

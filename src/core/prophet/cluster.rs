@@ -201,9 +201,15 @@ impl Cluster<'_> {
         (total.bytes as f64 / total.replicas.max(1) as f64).max(1.0)
     }
 
+    /// The labels by which replicas are kept apart. Without the setting, `places` has a count by a first label only if
+    /// all stores have a zone.
+    pub fn location_labels(&self) -> &[String] {
+        self.settings.placement_labels(self.places.len() > 1)
+    }
+
     /// By how many location labels `store` differs from the nearest of `others`. The first label counts most.
     pub fn isolation(&self, store: StoreId, others: impl Iterator<Item = StoreId>) -> usize {
-        let labels = self.settings.location_labels.len();
+        let labels = self.location_labels().len();
         let shared = |other| self.place_of(store).zip(self.place_of(other)).take_while(|(a, b)| a == b).count();
         others.map(|other| labels - shared(other)).min().unwrap_or(labels)
     }
@@ -212,7 +218,7 @@ impl Cluster<'_> {
     /// with the nearest of them. By these labels the better store is in a place where none of them is. Each heartbeat
     /// of a shard asks, so this only compares the numbers of places.
     pub fn may_be_further(&self, isolation: usize, others: impl Iterator<Item = StoreId>) -> bool {
-        let labels = self.settings.location_labels.len() - isolation;
+        let labels = self.location_labels().len() - isolation;
         if labels == 0 {
             return false;
         }
@@ -222,7 +228,7 @@ impl Cluster<'_> {
 
     /// The values of the location labels of `store`.
     pub fn place_of(&self, store: StoreId) -> impl Iterator<Item = Option<&str>> {
-        place(&self.settings.location_labels, self.stores.get(&store))
+        place(self.location_labels(), self.stores.get(&store))
     }
 
     /// The best store for a new replica of `shard` after `leaving` has gone, or the reason why there is none. There is

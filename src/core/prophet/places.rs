@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
+    config::{ClusterSettings, has_zone},
     types::StoreId,
     wire::{StoreInfo, StoreState},
 };
@@ -14,8 +15,9 @@ pub(super) fn place<'a>(labels: &'a [String], store: Option<&'a StoreInfo>) -> i
 }
 
 /// The number of places that stores in use have: by no label, by the first label, by the first two, and so on.
-pub(super) fn count(labels: &[String], stores: &BTreeMap<StoreId, StoreInfo>) -> Vec<usize> {
+pub(super) fn count(settings: &ClusterSettings, stores: &BTreeMap<StoreId, StoreInfo>) -> Vec<usize> {
     let up = || stores.values().filter(|store| store.state == StoreState::Up);
+    let labels = settings.placement_labels(up().all(|store| has_zone(&store.labels)));
     let by = |first: usize| up().map(move |store| place(&labels[..first], Some(store)).collect::<Vec<_>>());
     (0..=labels.len()).map(|first| by(first).collect::<BTreeSet<_>>().len()).collect()
 }

@@ -14,7 +14,7 @@ use crate::{
 
 /// The move that gains most, if any does.
 pub fn check(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Verdict {
-    if cluster.settings.location_labels.is_empty() || unrest(cluster, heartbeat).is_some() {
+    if cluster.location_labels().is_empty() || unrest(cluster, heartbeat).is_some() {
         return Verdict::Fine;
     }
     let moves =

@@ -42,7 +42,7 @@ impl Takers {
             };
             all.iter().copied().filter(is_first).collect()
         };
-        let mut lists: Vec<Vec<_>> = (1..=cluster.settings.location_labels.len()).map(one_of_each).collect();
+        let mut lists: Vec<Vec<_>> = (1..=cluster.location_labels().len()).map(one_of_each).collect();
         lists.push(all);
         Takers { lists }
     }
@@ -50,7 +50,7 @@ impl Takers {
     /// The stores to look at for the shard's replica on `giver`. It shares its first labels with another replica, and may
     /// go where it shares no more. Stores of one place by the next label are all too near or all far enough.
     pub fn of(&self, cluster: &Cluster, heartbeat: &ShardHeartbeat, giver: StoreId) -> &[Taker] {
-        &self.lists[cluster.settings.location_labels.len() - cluster.isolation(giver, others(heartbeat, giver))]
+        &self.lists[cluster.location_labels().len() - cluster.isolation(giver, others(heartbeat, giver))]
     }
 
     /// The lowest load.
