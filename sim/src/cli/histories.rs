@@ -14,6 +14,7 @@ use matrixkv_checker::{
     judge::{self, Model, Options, Report, Status, name},
     junit,
     linear::{History, read_text, write_file},
+    text::{printable, replace_controls},
     transactions::Consistency,
 };
 use matrixkv_sim::{replay, run};
@@ -43,7 +44,7 @@ pub struct Check {
         value_parser = PossibleValuesParser::new(Consistency::names()).try_map(|name| name.parse::<Consistency>())
     )]
     consistency: Option<Consistency>,
-    /// Count a stale read as a violation in set-full, and in a counter with final reads
+    /// Pass a history of any model only if one order of its operations explains it; undecided if that is unknown
     #[arg(long)]
     linearizable: bool,
     /// The money in a bank [default: the total of the first read]
@@ -119,13 +120,18 @@ fn check_file(file: &Path, arguments: &Check) -> (Status, junit::Case) {
     let page = (arguments.html.is_some() && status != Status::Unreadable).then(|| page(&name, &mut report));
     let is_written = write(&arguments.svg, report.card.take()) && write(&arguments.html, page);
     match status {
-        _ if arguments.json => println!("{}", report.json),
+        _ if arguments.json => println!("{}", printable_json(&report.json)),
         Status::Unreadable => eprintln!("{}", report.text),
         _ => println!("{}", report.text),
     }
     let failure = (status != Status::Valid).then_some(report.text);
     let case = junit::Case { name, seconds: began.elapsed().as_secs_f64(), failure };
     (if is_written { status } else { Status::Unreadable }, case)
+}
+
+/// JSON need not escape DEL and the C1 controls, but a terminal obeys them.
+fn printable_json(json: &serde_json::Value) -> String {
+    replace_controls(&json.to_string(), |control| format!("\\u{:04x}", u32::from(control)))
 }
 
 /// The page of a history of registers has all of it, on a time axis.
@@ -137,7 +143,8 @@ fn page(name: &str, report: &mut Report) -> String {
 /// Writes a file, if it was asked for and has a content. False after an error, which is printed.
 fn write(path: &Option<PathBuf>, content: Option<String>) -> bool {
     let Some((path, content)) = path.as_ref().zip(content) else { return true };
-    std::fs::write(path, content).inspect_err(|error| eprintln!("{}: {error}", path.display())).is_ok()
+    let name = printable(&path.display().to_string());
+    std::fs::write(path, content).inspect_err(|error| eprintln!("{name}: {error}")).is_ok()
 }
 
 pub fn convert(options: &Convert) -> Result<bool, String> {

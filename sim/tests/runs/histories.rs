@@ -82,6 +82,14 @@ fn json_is_a_line_for_each_file() {
 }
 
 #[test]
+fn json_has_no_control_character() {
+    let output = sim(&folder("controls"), &["check", "--json", "-"], &STALE.replace("k0", r"\u009b\u007f\u001b"));
+    let line = String::from_utf8(output.stdout).unwrap();
+    assert!(!line.trim_end().contains(char::is_control), "{line:?}");
+    assert_eq!(serde_json::from_str::<Value>(&line).unwrap()["key"], "\u{9b}\u{7f}\u{1b}");
+}
+
+#[test]
 fn transactions_are_distinguished_from_registers() {
     let folder = folder("transactions");
     let good = "{:type :ok, :f :txn, :value [[:append 3 17]], :process 0}
