@@ -24,7 +24,7 @@ RUN chown 10001:10001 /usr/local/libexec/matrixkv-as-user && chmod 6755 /usr/loc
 # Root only gives the data folder to this user, since Docker creates the folder of a bind mount for root.
 ENV MATRIXKV_RUN_AS=10001:10001 MATRIXKV_IN_IMAGE=true
 VOLUME /data/matrixkv
-EXPOSE 6379 8080 8081 8082 8083 8084 8085
+EXPOSE 6379 8080
 STOPSIGNAL SIGTERM
 HEALTHCHECK --interval=5s --timeout=5s --start-period=5m CMD ["/usr/local/bin/matrixkv", "ctl", "health"]
 ENTRYPOINT ["/usr/local/bin/matrixkv"]

@@ -39,7 +39,7 @@ remove() {
 names_anonymous_volume() { [[ $(docker exec "$node" matrixkv ctl status) = *"NOTICE: the data folder"* ]]; }
 
 serves 10001
-[[ $(docker logs "$node" 2>&1) = *"protected mode"* ]] || fail "it does not run in protected mode"
+[[ $(docker logs "$node" 2>&1) = *"has no credentials"* ]] || fail "it does not say that it has no credentials"
 within 30 "the status warns of the anonymous volume" names_anonymous_volume
 remove
 serves 10001 --cap-drop ALL

@@ -70,12 +70,11 @@ three_voters='all(.replicas | length == 3 and all(.learner == false))'
 [ -n "${SKIP_BUILD:-}" ] || make docker
 SKIP_BUILD=1 up
 for node in node0 node1 node2 node3; do
-    has_logged $node "protected mode" || fail "$node does not warn of its protected mode"
+    has_logged $node "has no credentials" || fail "$node does not say that it has no credentials"
     [ "$(user_of $node)" = 10001 ] || fail "$node runs as another user than 10001"
 done
-has_logged node0 "will not outlive its container" || fail "node0 does not warn of its folder"
-! has_logged node2 "will not outlive" || fail "node2 warns of a folder of the host"
-within 30 "the status has the notice" status_has node3 "protected mode on node0, node1, node2 and node3"
+has_logged node0 'keeps its data in "/data/matrixkv"' || fail "node0 does not use its volume"
+! has_logged node0 "will not outlive" || fail "node0 warns of a folder of the host"
 
 for port in "${ports[@]}"; do
     within 20 "set at $port" writes "$port" k1 "v$port"
@@ -109,4 +108,8 @@ store=$(ask "${ports[2]}" '/shards?local=true' | jq '."store-id"')
 "${compose[@]}" up -d node2
 within 60 "a new container of node2 is the same store" answers "{\"store-id\":$store," "${ports[2]}" '/shards?local=true'
 within 60 "it reads" reads "${ports[2]}" k1 v1
+
+"${compose[@]}" down
+"${compose[@]}" up -d
+within 60 "the keys outlive their containers" reads "${ports[3]}" k7 v7
 echo "the tutorial works"
