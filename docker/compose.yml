@@ -1,7 +1,7 @@
-# A cluster for real use: three members with volumes of their own, and any number of further stores.
-#   docker compose -f docker/compose.yml up -d
-#   docker compose -f docker/compose.yml up -d --scale store=2
-# The ports are published on this machine only, since the nodes have no certificates. docs/containers.md has the rest.
+# A cluster for real use: three members, and further stores that are enabled by their profiles. In this directory, run:
+#   docker compose up -d
+#   echo COMPOSE_PROFILES=node3,node4 >>.env && docker compose up -d
+# The ports are published on this machine only, since the nodes have no credentials. docs/containers.md has the rest.
 x-node: &node
   image: matrixkv
   pull_policy: never
@@ -23,6 +23,10 @@ x-cluster: &cluster
   MATRIXKV_ETCD_ADDR: "[::]:2379"
   # Without a limit each node takes up to half of the machine's memory.
   MATRIXKV_LIMITS_MEMORY_MAX: 1GB
+  # Each is passed on if it is set, for example in the file .env.
+  MATRIXKV_HOLD_UPGRADE:
+  MATRIXKV_SECURITY_TRUSTED_NETWORKS:
+  MATRIXKV_SECURITY_HOST_NAMES:
 
 # A client of Sentinel on this machine gets the published Redis port of a node, and one in a container gets its name.
 services:
@@ -41,15 +45,21 @@ services:
     environment: { <<: *cluster, MATRIXKV_HOST: node2, MATRIXKV_REDIS_ADVERTISE_ADDR: "127.0.0.1:6381" }
     ports: ["127.0.0.1:8082:8080", "127.0.0.1:6381:6379", "127.0.0.1:2381:2379"]
     volumes: ["node2:/data/matrixkv"]
-  # Each container is known by its id, and takes a numbered folder of the volume that all of them share.
-  store:
+  # Each further store has a service like these, a profile and a volume.
+  node3:
     <<: *node
-    environment: { <<: *cluster, MATRIXKV_DATA: "/data/matrixkv/store-{n}" }
-    volumes: ["stores:/data/matrixkv"]
-    deploy: { replicas: 0 }
+    profiles: [node3]
+    environment: { <<: *cluster, MATRIXKV_HOST: node3 }
+    volumes: ["node3:/data/matrixkv"]
+  node4:
+    <<: *node
+    profiles: [node4]
+    environment: { <<: *cluster, MATRIXKV_HOST: node4 }
+    volumes: ["node4:/data/matrixkv"]
 
 volumes:
   node0:
   node1:
   node2:
-  stores:
+  node3:
+  node4:

@@ -4,14 +4,17 @@
 # Exit status 77: no engine answers.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-export COMPOSE_PROJECT_NAME=matrixkv-scaling COMPOSE_FILE=docker/compose.yml
+# A copy, since the steps write the file .env beside it.
+folder=$(mktemp -d)
+cp docker/compose.yml "$folder"
+export COMPOSE_PROJECT_NAME=matrixkv-scaling COMPOSE_FILE=$folder/compose.yml
 # shellcheck source=docker/cluster.sh
 . docker/cluster.sh
 # shellcheck source=docker/single.sh
 . docker/single.sh
 # shellcheck source=tests/support/writer.sh
 . tests/support/writer.sh
-trap 'kill_writer; remove_labelled; cleanup' EXIT
+trap 'kill_writer; remove_labelled; COMPOSE_PROFILES=node3,node4 cleanup; rm -r "$folder"' EXIT
 fail() {
     echo "FAILED: $*"
     "${compose[@]}" logs --tail 15
@@ -30,6 +33,8 @@ names_master() (
 )
 
 [ -n "${SKIP_BUILD:-}" ] || bash docker/build.sh
+cd "$folder"
+echo MATRIXKV_HOLD_UPGRADE=true >.env
 # The founder is the last to start, and the client begins before there is a cluster.
 "${compose[@]}" up -d node2 node1
 begin_writer 127.0.0.1:8080 127.0.0.1:8081 127.0.0.1:8082
@@ -42,18 +47,25 @@ done
 for key in k1 k3 k5 k7; do ctl split $key; done
 settle
 
-"${compose[@]}" up -d --scale store=2
+[[ $(inspect node0 '{{.Config.Env}}') = *MATRIXKV_HOLD_UPGRADE=true* ]] || fail "a setting in .env does not reach the nodes"
+echo COMPOSE_PROFILES=node3,node4 >>.env
+"${compose[@]}" up -d
 within 60 "five stores are up" has_stores 5
 settle
-mapfile -t stores < <(container store | cut -c 1-12)
-for store in "${stores[@]}"; do ctl drain "$store"; done
-"${compose[@]}" up -d --scale store=0
-for store in "${stores[@]}"; do ctl remove-store "$store"; done
-within 60 "three stores are up" has_stores 3
+for store in node3 node4; do
+    ctl drain $store
+    ctl remove-store $store
+done
+# Docker restarts the container of a removed store, which must stay out.
+was_restarted() { [ "$(inspect "$1" '{{.RestartCount}}')" -gt 1 ]; }
+within 120 "a removed store has exited twice" was_restarted node4
+has_stores 3 || fail "a removed store has joined again"
+"${compose[@]}" rm -sf node3 node4
+docker volume rm "$COMPOSE_PROJECT_NAME"_node{3,4}
 settle
 
-# The folders of the removed stores are not taken again.
-"${compose[@]}" up -d --scale store=1
+sed -i s/,node4// .env
+"${compose[@]}" up -d
 within 60 "a new store is up" has_stores 4
 settle
 
@@ -75,10 +87,18 @@ done
 "${compose[@]}" kill node0
 "${compose[@]}" rm -f node0
 docker volume rm "${COMPOSE_PROJECT_NAME}_node0"
-"${compose[@]}" up -d --scale store=1
+"${compose[@]}" up -d
 within 120 "the founder is ready with an empty volume" is_ready 8080
 asked=node1 settle
 [ "$(ctl prophet -o json | grep -o '"voter":true' | wc -l)" -eq 3 ] || fail "Prophet lacks a member"
 
 judge_writer ctl scan --all
+
+for commands in "stop start" "down up -d"; do
+    read -ra words <<<"$commands"
+    "${compose[@]}" "${words[0]}"
+    [ -z "$(docker ps -q --filter "label=com.docker.compose.project=$COMPOSE_PROJECT_NAME")" ] || fail "${words[0]} has left a node"
+    "${compose[@]}" "${words[@]:1}"
+    within 120 "node3 is back after $commands" docker exec "$(container node3)" matrixkv ctl health --ready --strict
+done
 echo "the cluster is scaled without an error"
