@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # The chores of docs/containers.md on docker/secure, beside a client that must see no error: a fourth node, a replaced
-# member, new tokens and certificates, a rolling restart. Then the loss of all nodes, and a restore of the latest point.
+# member, new tokens, a rolling restart. Then a drill in a copy, the loss of all nodes, and a restore of the latest point.
 # Exit status 77: no engine answers.
 #   BIN=FILE   the program that the image wraps (default: target/release/matrixkv)
 set -euo pipefail
@@ -10,14 +10,18 @@ cd "$(dirname "$0")/.."
 # shellcheck source=docker/secure/compose.sh
 . docker/secure/compose.sh
 bin=$(realpath "${BIN:-target/release/matrixkv}")
-export IMAGE=$prefix COMPOSE_PROJECT_NAME=$prefix
+export IMAGE=$prefix
+unset COMPOSE_PROJECT_NAME COMPOSE_PROFILES
 BINARY=$bin docker/build.sh >/dev/null || fail "the image"
 mkdir "$work/secure"
 cp docker/secure/*.{sh,yml} "$work/secure"
 cd "$work/secure"
 clean_up() {
     jobs -p | xargs -r kill
-    compose --profile node3 down -v -t 1
+    for setup in "$work"/{drill,secure}; do
+        if cd "$setup" && grep -q ^COMPOSE_PROJECT_NAME= .env; then compose --profile node3 down -v -t 1; fi
+    done
+    docker volume ls -q --filter "label=com.docker.compose.project=${project:-$prefix}" | xargs -r docker volume rm
     docker rmi "$IMAGE"
     remove_labelled
 } >/dev/null 2>&1
@@ -28,12 +32,16 @@ must() { ctl "$@" || fail "ctl $*: $(tail -n 5 "$work/ctl.log")"; }
 restart() { compose rm -sf "$1" && compose up -d "$1"; }
 app() {
     "$bin" ctl --node 127.0.0.1:8080,127.0.0.1:8081,127.0.0.1:8082,127.0.0.1:8083 --token file:secrets/app/token \
-        --ca secrets/app/ca.crt --cert secrets/app/tls.crt --key secrets/app/tls.key "$@"
+        --ca secrets/app/ca.crt "$@"
 }
 
 ./setup.sh || fail "the setup"
-./secret.sh client app
 ./secret.sh user app --write app/
+[ "$(stat -c %a secrets secrets/cluster.secret | paste -s -d ' ')" = "700 644" ] || fail "the modes of the secret"
+before=$(cat .env secrets/{admin,backup}/token)
+./setup.sh || fail "the repeated setup"
+[ "$(cat .env secrets/{admin,backup}/token)" = "$before" ] || fail "the repeated setup has changed the project or a token"
+project=$(sed -n 's/^COMPOSE_PROJECT_NAME=//p' .env)
 say "three nodes with TLS and users"
 
 write_all_the_time() {
@@ -51,6 +59,7 @@ writer=$!
 app lock app/leader --ttl 30s -- bash -c "until [ -e '$work/enough' ]; do sleep 1; done" &
 holder=$!
 
+echo COMPOSE_PROFILES=node3 >>.env
 compose up -d node3
 must settled --stores 4 --calm 0
 say "a fourth node"
@@ -63,27 +72,26 @@ must drain node1
 must remove-store node1
 must prophet remove node1
 within 30 "the status names the third member" advises "restart node3"
-echo PEERS=node0,node2,node3 >.env
+sed -i '/^  node1:/,/volumes:/d' compose.yml
+echo PEERS=node0,node2,node3 >>.env
 restart node3
 has_three_members() { [ "$(ctl prophet | grep -c 'voter\|leader')" = 3 ]; }
 within 60 "Prophet has three members" has_three_members
 must settled --stores 3 --calm 0
 say "a dead member is replaced"
 
-for user in app admin backup; do
-    ./secret.sh token "$user"
-    ./secret.sh client "$user"
-done
-for node in node0 node2 node3; do ./secret.sh node "$node"; done
-# The restarts end all connections that began with the old certificates.
+for user in app admin backup; do ./secret.sh token "$user"; done
+./secret.sh client backup
+echo MATRIXKV_HOLD_UPGRADE=true >>.env
 before=$(compose ps -q node0 node2 node3)
 ./restart.sh || fail "the rolling restart"
 ! compose ps -q node0 node2 node3 | grep -F "$before" || fail "a node was not restarted"
+[[ $(docker inspect "$(compose ps -q node0)") = *MATRIXKV_HOLD_UPGRADE=true* ]] || fail "a setting in .env does not reach the nodes"
 # No setting is left with which a later `up` would restart several members at once.
 before=$(compose ps -q node0 node2 node3)
 compose up -d node0 node2 node3
 [ "$(compose ps -q node0 node2 node3)" = "$before" ] || fail "\`up\` has restarted a node"
-say "new tokens and certificates, and a rolling restart"
+say "new tokens, and a rolling restart"
 
 touch "$work/enough"
 wait "$writer" || fail "the client has seen an error: $(cat "$work/client.log")"
@@ -102,13 +110,24 @@ node0=$(docker inspect -f '{{range .NetworkSettings.Networks}}{{.IPAddress}}{{en
 curl -sf "http://$node0:9464/metrics" | grep '^matrixkv_peer_round_trip_seconds{peer="node3"}' || fail "the metrics"
 has_point_after() { [ "$(ctl -o json status | jq '."last-point"')" -gt "$1" ]; }
 within 120 "the backup has a point after the last write" has_point_after $((EPOCHSECONDS + 1))
+
+compose down
+[ -z "$(docker ps -aq --filter "label=com.docker.compose.project=$project")" ] || fail "\`down\` has left a container"
+cp -a . "$work/drill"
+(cd "$work/drill" && ./setup.sh && compose down -v -t 1) || fail "the drill"
+compose up -d
+must settled --stores 3 --calm 0
+has_all_rows() { [ "$(app scan --prefix app/ --all | grep -c 'value$')" = "$(wc -l <"$work/written")" ]; }
+has_all_rows || fail "rows are missing after the drill"
+say "all nodes keep their data through \`down\`, and through \`down -v\` in a copy"
+
 # The backup does not have this token.
 ./secret.sh token admin
 compose rm -sf node0 node2 node3 backup
-docker volume rm "$prefix"_node{0,1,2,3}
+docker volume rm "$project"_node{0,2,3}
 ./setup.sh || fail "the setup after the loss of all volumes"
 must restore /data/matrixkv/nightly --at latest
-[ "$(app scan --prefix app/ --all | grep -c 'value$')" = "$(wc -l <"$work/written")" ] || fail "rows are missing"
+has_all_rows || fail "rows are missing"
 must user list
 [ -n "$(compose ps -q backup)" ] || fail "the backup does not run"
 say "the latest point is restored, with its users"

@@ -11,6 +11,9 @@ x-node: &node
   <<: *container
   restart: unless-stopped
   stop_grace_period: 20s
+  # An older build would ignore a variable and serve without TLS, but refuses this flag.
+  command: [--secret, /run/secrets/cluster]
+  secrets: [cluster]
   healthcheck:
     test: ["CMD", "/usr/local/bin/matrixkv", "ctl", "health", "--ready", "--strict"]
     interval: 5s
@@ -24,15 +27,13 @@ x-cluster: &cluster
   MATRIXKV_MONITOR_ADDR: "[::]:9464"
   # Without a limit each node takes up to half of the machine's memory.
   MATRIXKV_LIMITS_MEMORY_MAX: 1GB
-  MATRIXKV_SECURITY_CA_PATH: /secrets/ca.crt
-  MATRIXKV_SECURITY_CERT_PATH: /secrets/tls.crt
-  MATRIXKV_SECURITY_KEY_PATH: /secrets/tls.key
+  # Each is passed on if it is set, for example in the file .env.
+  MATRIXKV_HOLD_UPGRADE:
+  MATRIXKV_SECURITY_TRUSTED_NETWORKS:
+  MATRIXKV_SECURITY_HOST_NAMES:
 
 x-client: &client
   MATRIXKV_NODES: node0,node1,node2,node3
-  MATRIXKV_CA: /secrets/ca.crt
-  MATRIXKV_CERT: /secrets/tls.crt
-  MATRIXKV_KEY: /secrets/tls.key
   MATRIXKV_TOKEN: file:/secrets/token
   # A restore sorts the points of a backup there, since the container is read-only.
   TMPDIR: /data/matrixkv
@@ -53,31 +54,32 @@ services:
     <<: *node
     environment: { <<: *cluster, MATRIXKV_HOST: node0 }
     ports: ["127.0.0.1:8080:8080", "127.0.0.1:6379:6379", "127.0.0.1:2379:2379"]
-    volumes: ["node0:/data/matrixkv", "./secrets/node0:/secrets:ro"]
+    volumes: ["node0:/data/matrixkv"]
   node1:
     <<: *node
     environment: { <<: *cluster, MATRIXKV_HOST: node1 }
     ports: ["127.0.0.1:8081:8080", "127.0.0.1:6380:6379", "127.0.0.1:2380:2379"]
-    volumes: ["node1:/data/matrixkv", "./secrets/node1:/secrets:ro"]
+    volumes: ["node1:/data/matrixkv"]
   node2:
     <<: *node
     environment: { <<: *cluster, MATRIXKV_HOST: node2 }
     ports: ["127.0.0.1:8082:8080", "127.0.0.1:6381:6379", "127.0.0.1:2381:2379"]
-    volumes: ["node2:/data/matrixkv", "./secrets/node2:/secrets:ro"]
-  # A further node needs a service like this one, a volume and a certificate.
+    volumes: ["node2:/data/matrixkv"]
+  # A further node needs a service like this one, a profile and a volume.
   node3:
     <<: *node
     profiles: [node3]
     environment: { <<: *cluster, MATRIXKV_HOST: node3 }
     ports: ["127.0.0.1:8083:8080", "127.0.0.1:6382:6379", "127.0.0.1:2382:2379"]
-    volumes: ["node3:/data/matrixkv", "./secrets/node3:/secrets:ro"]
+    volumes: ["node3:/data/matrixkv"]
 
   backup:
     <<: *container
     restart: always
     command: [ctl, backup, "${BACKUPS:-/data/matrixkv/nightly}", --follow, --keep, "${KEEP:-7}"]
     healthcheck: { disable: true }
-    environment: *client
+    # The backup does not get the cluster's secret, with which it could pose as a node.
+    environment: { <<: *client, MATRIXKV_CA: /secrets/ca.crt, MATRIXKV_CERT: /secrets/tls.crt, MATRIXKV_KEY: /secrets/tls.key }
     volumes: ["backups:/data/matrixkv", "./secrets/backup:/secrets:ro"]
 
   # The administrator: `docker compose run --rm ctl status`.
@@ -86,7 +88,8 @@ services:
     profiles: [ctl]
     entrypoint: [/usr/local/bin/matrixkv, ctl]
     healthcheck: { disable: true }
-    environment: *client
+    environment: { <<: *client, MATRIXKV_SECRET: /run/secrets/cluster }
+    secrets: [cluster]
     volumes: ["backups:/data/matrixkv", "./secrets/admin:/secrets:ro"]
 
   prometheus:
@@ -108,9 +111,7 @@ services:
       - "../monitoring/dashboards.yml:/etc/grafana/provisioning/dashboards/matrixkv.yml:ro"
       - "../monitoring/dashboard.json:/var/lib/grafana/dashboards/matrixkv.json:ro"
 
-volumes:
-  node0:
-  node1:
-  node2:
-  node3:
-  backups:
+secrets:
+  cluster: { file: ./secrets/cluster.secret }
+
+volumes: { node0: {}, node1: {}, node2: {}, node3: {}, backups: {} }

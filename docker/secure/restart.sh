@@ -39,6 +39,7 @@ choose() {
     return 1
 }
 
+[ -f secrets/cluster.secret ] || fail "secrets/cluster.secret is missing; run ./setup.sh first"
 ask --help || fail "the image does not run: $answer"
 nodes=()
 while read -r node; do

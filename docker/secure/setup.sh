@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Makes the certificates, starts the three nodes of compose.yml, adds the users `admin` and `backup`, and starts the
+# Makes the secret, starts the nodes of compose.yml, gives tokens to the users `admin` and `backup`, and starts the
 # continuous backup. It keeps the secrets and the containers that are there, so it can be repeated. Only a cluster that
 # has lost its volumes gets new tokens for these two users, which a restore then leaves alone.
 set -euo pipefail
@@ -7,26 +7,35 @@ cd "$(dirname "$0")"
 # shellcheck source=docker/secure/compose.sh
 . ./compose.sh
 
-for node in node0 node1 node2 node3; do
-    [ -e "secrets/$node/tls.crt" ] || ./secret.sh node "$node"
-done
-for client in admin backup; do
-    [ -e "secrets/$client/tls.crt" ] || ./secret.sh client "$client"
-done
-# A cluster without users takes any token, but `ctl` needs the file.
-[ -e secrets/admin/token ] || install -m 644 /dev/null secrets/admin/token
+# A new setup, or a copy of one that still exists, gets a project of its own. Otherwise `down -v` would delete the other's volumes.
+home=$(cat secrets/.home 2>/dev/null) || home=.
+if { [ ! -e secrets ] && ! grep -qs ^COMPOSE_PROJECT_NAME= .env; } || { [ -e "$home/secrets" ] && [ ! "$home" -ef . ]; }; then
+    others=$(grep -sv ^COMPOSE_PROJECT_NAME= .env) || true
+    printf '%s\n' "COMPOSE_PROJECT_NAME=matrixkv-$(od -An -N4 -tx4 /dev/urandom | tr -d ' ')" ${others:+"$others"} >.env
+fi
+install -d -m 700 secrets
+pwd -P >secrets/.home
+
+if [ ! -e secrets/cluster.secret ] && [ -e secrets/ca ]; then
+    # The cluster has certificates of this CA, and would not admit a node with another one.
+    authority=$(cat secrets/ca/ca.crt secrets/ca/ca.key)
+    publish cluster.secret <<<"$authority"
+fi
+[ -e secrets/cluster.secret ] || matrixkv secret cluster.secret
+chmod 644 secrets/cluster.secret
+[ -e secrets/backup/tls.crt ] || ./secret.sh client backup --days 3650
+
 IFS=, read -ra members <<<"$(compose config | sed -n 's/^ *MATRIXKV_PEERS: //p' | sort -u)"
 # Otherwise a changed setting would restart all members at once.
 compose up -d --no-recreate "${members[@]}"
+# Only a new cluster admits the secret alone, since the token in that file ends here.
+with_secret() { compose exec -T "${members[0]}" matrixkv ctl "$@"; }
+if with_secret settled --calm 0 2>/dev/null || [ ! -s secrets/admin/token ]; then
+    printed=$(with_secret user add admin --role admin)
+    save_token admin "$printed"
+fi
 compose run --rm -T ctl settled --calm 0
 users=$(compose run --rm -T ctl -o json user list)
-if [[ $users != *'"name"'* ]]; then
-    for user in admin backup; do
-        keep_token "$user"
-        install -m 644 /dev/null "secrets/$user/token"
-    done
-fi
-[ -s secrets/admin/token ] || ./secret.sh user admin --role admin
-[ -s secrets/backup/token ] || ./secret.sh user backup --backup
-compose up -d backup
+[[ $users = *'"name":"backup"'* && -s secrets/backup/token ]] || ./secret.sh user backup --backup
+compose up -d --no-recreate
 compose run --rm -T ctl status
