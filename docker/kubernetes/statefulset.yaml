@@ -1,5 +1,5 @@
 # The first three pods are the members of Prophet, and each further one is a store. docs/containers.md has the steps,
-# also those that make the secret `matrixkv-tls`.
+# also those that make the secret `matrixkv-secret`.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -47,7 +47,7 @@ spec:
           # The image of `make docker`, in a registry that your cluster can pull from.
           image: matrixkv
           imagePullPolicy: IfNotPresent
-          command: [/usr/local/bin/matrixkv]
+          command: [/usr/local/bin/matrixkv, --secret, /etc/matrixkv/cluster.secret]
           env:
             - name: POD
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
@@ -66,19 +66,12 @@ spec:
             - { name: MATRIXKV_PROPHET_REPLICATION_LOCATION_LABELS, value: zone }
             - { name: MATRIXKV_SHUTDOWN_DELAY, value: 10s }
             - { name: MATRIXKV_ETCD_ADDR, value: "[::]:2379" }
-            - { name: MATRIXKV_SECURITY_CA_PATH, value: /etc/matrixkv/ca.crt }
-            - { name: MATRIXKV_SECURITY_CERT_PATH, value: /etc/matrixkv/tls.crt }
-            - { name: MATRIXKV_SECURITY_KEY_PATH, value: /etc/matrixkv/tls.key }
-            # For `matrixkv ctl`, in the probes and in `kubectl exec`. It needs no name server.
-            - { name: MATRIXKV_NODES, value: localhost }
-            - { name: MATRIXKV_CA, value: /etc/matrixkv/ca.crt }
-            - { name: MATRIXKV_CERT, value: /etc/matrixkv/tls.crt }
-            - { name: MATRIXKV_KEY, value: /etc/matrixkv/tls.key }
+            - { name: MATRIXKV_SECURITY_HOST_NAMES, value: "matrixkv,matrixkv.$(NAMESPACE).svc" }
           ports:
             - { name: https, containerPort: 8080 }
             - { name: redis, containerPort: 6379 }
             - { name: etcd, containerPort: 2379 }
-          # The kubelet has no client certificate, so the probes are commands.
+          # The probes are commands, since a node may demand a client certificate. They send no token.
           startupProbe:
             exec: { command: [/usr/local/bin/matrixkv, ctl, health] }
             periodSeconds: 2
@@ -105,11 +98,11 @@ spec:
             capabilities: { drop: [ALL] }
           volumeMounts:
             - { name: data, mountPath: /data/matrixkv }
-            - { name: tls, mountPath: /etc/matrixkv, readOnly: true }
+            - { name: secret, mountPath: /etc/matrixkv, readOnly: true }
       volumes:
-        - name: tls
-          # The mode is 0440.
-          secret: { secretName: matrixkv-tls, defaultMode: 288 }
+        - name: secret
+          # The mode is 0440, and the group is fsGroup.
+          secret: { secretName: matrixkv-secret, defaultMode: 288 }
   volumeClaimTemplates:
     - metadata: { name: data }
       spec:

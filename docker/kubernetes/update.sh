@@ -4,7 +4,7 @@
 #
 # usage: update.sh [OPTIONS OF KUBECTL]      for example: update.sh -n NAMESPACE
 #   WAIT=SECONDS     how long to wait for the next step before failing (default 1800)
-#   MATRIXKV_TOKEN   the token of a viewer, or file:PATH, if the cluster has users
+#   MATRIXKV_TOKEN   the token of a viewer, or file:PATH, if the cluster's secret has no valid token
 set -euo pipefail
 
 fail() {

@@ -70,13 +70,12 @@ within 120 "the API server is ready" kubectl get --raw /readyz
     --controllers statefulset,disruption,endpointslice,serviceaccount >controllers.log 2>&1 &
 
 # The commands of docs/containers.md, under the strictest pod security standard.
-"$binary" cert ca >/dev/null
-"$binary" cert node matrixkv matrixkv.shop.svc localhost '*.matrixkv-peers.shop.svc' >/dev/null
+"$binary" secret cluster.secret >/dev/null
+openssl x509 -in cluster.secret -out ca.crt
 kubectl create namespace shop
 kubectl label namespace shop pod-security.kubernetes.io/{warn,enforce}=restricted
 within 60 "the controllers run" kubectl -n shop get serviceaccount default
-kubectl -n shop create secret generic matrixkv-tls --from-file=certs/ca.crt \
-    --from-file=tls.crt=certs/matrixkv.crt --from-file=tls.key=certs/matrixkv.key
+kubectl -n shop create secret generic matrixkv-secret --from-file=cluster.secret
 kubectl -n shop apply --validate=strict -f "$manifests"
 
 python3 -B -u "$checkout/tests/soak/kubernetes/story.py" "$checkout/docker/kubernetes/update.sh" "$manifests"

@@ -29,8 +29,9 @@ POLL_SECONDS = 0.3
 NAME_DELAY_SECONDS = 8
 # The link to a pod that has lost its volume, so that a refill takes longer than the next pod's shutdown.
 REFILL_RATE = "3mbit"
-# Some of the variables that every pod gets for the service `matrixkv`.
+# Some of the variables that every pod gets for the services `kubernetes` and `matrixkv`.
 SERVICE_VARIABLES = {
+    "KUBERNETES_SERVICE_HOST": "10.96.0.1",
     "MATRIXKV_SERVICE_HOST": "10.96.0.9",
     "MATRIXKV_SERVICE_PORT": "8080",
     "MATRIXKV_SERVICE_PORT_REDIS": "6379",

@@ -75,8 +75,7 @@ class Clients:
     def __init__(self, endpoints: Callable[[], list[str]]) -> None:
         self.endpoints = endpoints
         self.token = ""
-        self.tls = ssl.create_default_context(cafile=WORK / "certs/ca.crt")
-        self.tls.load_cert_chain(WORK / "certs/matrixkv.crt", WORK / "certs/matrixkv.key")
+        self.tls = ssl.create_default_context(cafile=WORK / "ca.crt")
         self.acknowledged: dict[str, bytes] = {}
         self.failed = 0
         # For each shard, when its latest acknowledged write was sent.
@@ -136,6 +135,8 @@ class Story:
     def __init__(self) -> None:
         self.kubelet = Kubelet(self.after_shutdown)
         self.clients = Clients(lambda: self.kubelet.endpoints)
+        # Empty while the token in the cluster's secret is valid.
+        self.admin_token = ""
 
     def after_shutdown(self, pod: Pod) -> None:
         self.clients.await_all_shards(f"without {pod.name}")
@@ -144,11 +145,11 @@ class Story:
         return self.kubelet.pods[f"matrixkv-{number}"]
 
     def ctl(self, *words: str) -> str:
-        token = ["--token", self.clients.token] if self.clients.token else []
+        token = ["--token", self.admin_token] if self.admin_token else []
         return kubectl("exec", "matrixkv-0", "--", "matrixkv", "ctl", *token, *words).finish()
 
     def update(self, wait: int = STEP_TIMEOUT_SECONDS) -> Command:
-        return Command("bash", sys.argv[1], "-n", NAMESPACE, variables={"WAIT": str(wait), "MATRIXKV_TOKEN": self.clients.token})
+        return Command("bash", sys.argv[1], "-n", NAMESPACE, variables={"WAIT": str(wait), "MATRIXKV_TOKEN": self.admin_token})
 
     def change_template(self, *words: str) -> None:
         """Returns when the controller has acted on the change."""
@@ -182,7 +183,7 @@ class Story:
         self.ctl("settled", "--calm", "1")
         for shard in SHARDS[1:]:
             self.ctl("split", shard)
-        self.clients.token = json.loads(self.ctl("-o", "json", "user", "add", "root", "--role", "admin"))["token"]
+        self.clients.token = json.loads(self.ctl("-o", "json", "user", "add", "app", "--write", ""))["token"]
         for shard in SHARDS * LARGE_VALUES:
             until("a large value is written", partial(self.clients.write, shard, 100_000))
         assert '"zone","b"' in self.ctl("stores", "-o", "json"), "the stores have no zones"
@@ -229,6 +230,12 @@ class Story:
         self.update().finish()
         self.expect_deletions()
 
+    def rotate_admin_token(self) -> None:
+        log("STEP: the token in the secret ends, and the probes go on without it")
+        self.admin_token = json.loads(self.ctl("-o", "json", "user", "rotate", "admin", "--keep-old", "0"))["token"]
+        for pod in self.kubelet.pods.values():
+            assert pod.probe("liveness") and pod.probe("readiness"), f"a probe of {pod.name} needs the token"
+
     def update_to_bad_template(self, variable: str) -> None:
         log(f"STEP: an update to {variable} stops at its first pod, and is undone")
         old = self.pod(2)
@@ -263,6 +270,7 @@ class Story:
         self.drain()
         self.refuse_updates()
         self.update_beside_dead_pod()
+        self.rotate_admin_token()
         # With the first variable the node exits. With the second it runs, and no peer can reach it.
         self.update_to_bad_template("MATRIXKV_SHUTDOWN_DELAY=soon")
         self.update_to_bad_template("MATRIXKV_BIND=127.0.0.1")
