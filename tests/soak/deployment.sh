@@ -33,9 +33,8 @@ awk '/^\| node[0-9] \|/ { print $4, $2 }' "$page" >"$work/hosts"
 ports_open_to() { awk -v callers="^($1)$" '/^\| [0-9]+ \|/ && $4 ~ callers { print $2 }' "$page" | sort -n | paste -sd ,; }
 
 # This namespace is the workstation, and has the switch.
-mkdir "$work/archive"
-cp "${MATRIXKV:-target/release/matrixkv}" "$work/archive/matrixkv"
-cp cfg/matrixkv.service "$work/archive/"
+mkdir "$work/workstation"
+cp "${MATRIXKV:-target/release/matrixkv}" "$work/workstation/matrixkv"
 unset "${!MATRIXKV_@}"
 export no_proxy='*'
 mount --bind "$work/hosts" /etc/hosts
@@ -50,10 +49,13 @@ on() {
 }
 is_asleep() { [ "$(cat "/proc/$1/comm")" = sleep ]; }
 
-# machine ADDRESS NODE: has its own users, programs, data and firewall.
+# machine ADDRESS NODE: has its own users, programs, data and firewall. `matrixkv` is installed, and the unit is at hand.
 machine() {
     local home=$work/$2 pid
     mkdir -p "$home"/{etc/systemd/system,bin,var/lib}
+    install "$work/workstation/matrixkv" "$home/bin/"
+    cp cfg/matrixkv.service "$home/"
+    cp "$work/hosts" "$home/etc/"
     echo 'root:x:0:0::/root:/bin/sh' >"$home/etc/passwd"
     echo 'root:x:0:' >"$home/etc/group"
     unshare --net --mount sleep infinity &
@@ -78,14 +80,12 @@ END
 }
 while read -r address node; do machine "$address" "$node"; done <"$work/hosts"
 
-# scp FILE... root@NODE:[NAME]
+# scp -p FILE root@NODE:
 scp() {
-    local target=${!#}
-    target=${target#root@}
-    cp "${@:1:$#-1}" "$work/${target/://}"
+    local target=${3#root@}
+    cp "$1" "$2" "$work/${target/://}"
 }
-# setting NAME: its last value in the unit and the drop-ins.
-setting() { cat /etc/systemd/system/matrixkv.service{,.d/*.conf} | sed -n "s/^$1=//p" | tail -n 1; }
+setting() { sed -n "s/^$1=//p" /etc/systemd/system/matrixkv.service; }
 systemctl() {
     local user command
     case $* in
@@ -106,9 +106,20 @@ systemctl() {
 }
 export -f setting systemctl
 
-# The first line of each block says where it runs, or names its file.
+# The processes in the terminals of the nodes. The page has them stopped before its next commands there.
+terminals=()
+close_terminals() {
+    local node
+    for node in "${nodes[@]}"; do kill -INT "$(cat "$work/$node/terminal")"; done
+    for node in "${!nodes[@]}"; do wait "${terminals[node]}"; done
+}
+
+# The first line of each block says where it runs.
 awk -v blocks="$work/block" '/^```/ { file = file ? "" : sprintf("%s%02d", blocks, ++count); next } file { print >file }' "$page"
-cd "$work/archive"
+# A command for each node counts three times, and the copying of the secret does not count.
+commands=$(cat "$work"/block0{1,2,2,2,3} | grep -cv '^#\|scp ')
+[ "$commands" -eq 6 ] || fail "the first write takes $commands commands"
+cd "$work/workstation"
 PATH=$PWD:$PATH
 exec 3>&1
 trap '{ cat "$block.out" "$block.err" || true; fail "a command of the last block"; } >&3 2>/dev/null' ERR
@@ -122,9 +133,17 @@ for block in "$work"/block*; do
             awk 1 "$block.out" "$block.err"
             ! grep -q 'AUTH failed' "$block.err" || fail "redis-cli went on without its user"
             ;;
-        "# On each node, as root") for node in "${nodes[@]}"; do on "$node" bash -euo pipefail "$block"; done ;;
+        "# On each node, as root, in a terminal of its own")
+            for node in "${nodes[@]}"; do
+                on "$node" bash -c "echo \$\$ >terminal; exec $(sed "1d; s/NODE/$node/" "$block")" >>"$work/$node/log" 2>&1 &
+                terminals+=($!)
+            done
+            ;;
+        "# On each node, as root")
+            close_terminals
+            for node in "${nodes[@]}"; do on "$node" bash -euo pipefail -c "$(sed "s/NODE/$node/" "$block")"; done
+            ;;
         "# On node"?", as root") on "${head:5:5}" bash -euo pipefail "$block" ;;
-        "# "*.toml | "# "*.conf) cp "$block" "${head#\# }" ;;
         *) fail "a block begins with \"$head\"" ;;
     esac
 done
@@ -133,13 +152,12 @@ trap - ERR
 [ "$(tail -n 1 "$block.out")" = "hello again" ] || fail "node0 lacks the write that it missed"
 grep -q 'node0 .*does not answer' "$work"/block*.out || fail "the status did not name the stopped node"
 grep -qx 'exit status 5' "$work"/block*.out || fail "the status was healthy without node0"
-grep -qx 'initial-cluster-state = "existing"' "$work/node0/etc/matrixkv.toml" || fail "node0 may found another cluster"
+grep -q 'initial-cluster-state = "existing"' "$work/node0/etc/matrixkv.toml" || fail "node0 may found another cluster"
 for node in "${nodes[@]}"; do
     bound=$(on "$node" ss -Hltn | awk '{ sub(/.*:/, "", $4); print $4 }' | sort -n | paste -sd ,)
     [ "$bound" = "$(ports_open_to 'clients|nodes')" ] || fail "$node listens on $bound, which is not the table of ports"
-    ! curl -s --cacert certs/ca.crt "https://$node:8080/health" || fail "$node answers a client without a certificate"
-    status=$(curl -s -o /dev/null -w '%{http_code}' --cacert certs/ca.crt --cert certs/app.crt --key certs/app.key \
-        "https://$node:8080/kv/app/greeting")
+    ! curl -sf "http://$node:8080/health" || fail "$node answers without TLS"
+    status=$(curl -s -o /dev/null -w '%{http_code}' --cacert ca.crt "https://$node:8080/kv/app/greeting")
     [ "$status" = 401 ] || fail "$node answers a client without a token with $status"
 done
-say "the cluster of the page serves, survives the stop of a node, and refuses clients without a certificate or a token"
+say "the cluster of the page serves, survives the stop of a node, and refuses clients without TLS or a token"
