@@ -6,6 +6,7 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 . tests/support/nodes.sh
 nodes=(0 1 2)
+trust_loopback
 start_all
 
 # add_user NAME ARGUMENT...: prints the token.

@@ -112,6 +112,16 @@ use_certificates() {
     ctl_options=(--ca "$certs/ca.crt" --cert "$certs/$1.crt" --key "$certs/$1.key")
 }
 
+# use_secret: the nodes that start later have TLS and the user `admin`, as whom `ctl` acts. The secret is the file $secret.
+use_secret() {
+    secret=$work/cluster.secret
+    "$binary" secret "$secret" >/dev/null
+    node_arguments+=(--secret "$secret")
+    ctl_options=(--secret "$secret")
+}
+# trust_loopback: the nodes that start later may have users without TLS.
+trust_loopback() { node_limits+=$'\nsecurity.trusted-networks = ["127.0.0.0/8"]'; }
+
 # Writes the `records` of Debian's UnicodeData.txt to $work/pairs, as lines of key and value.
 write_unicode_pairs() {
     local source=${UNICODE_DATA:-/usr/share/unicode/UnicodeData.txt}

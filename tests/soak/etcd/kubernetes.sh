@@ -35,10 +35,10 @@ kubectl -n shop create deployment web --image=web --replicas=3
 versions >"$work/versions"
 kill_hard 10
 
-use_certificates kubernetes
+use_secret
+certs=$work/certs
+"$binary" cert client kubernetes --secret "$secret" --dir "$certs"
 start_all
-MATRIXKV_TOKEN=$(ctl "$(http 0)" -o json user add root --role admin | jq -r .token)
-export MATRIXKV_TOKEN
 within 30 "the user of the certificate is added" ctl "$(http 0)" user add kubernetes --write kubernetes/
 ctl "$(http 0)" etcd import --from "http://$real" --user kubernetes || fail "the import"
 kill_hard 8

@@ -9,6 +9,7 @@ postgres=$(printf '%s\n' /usr/lib/postgresql/*/bin | sort -V | tail -n 1)
 [ -x "$postgres/initdb" ] || fail "apt-get install postgresql"
 # The system's Python, since another user may not be able to read the caller's.
 PYTHON=/usr/bin/python3 install_python 'patroni[etcd3]==4.1.6' psycopg2-binary==2.9.13
+trust_loopback
 start_all
 MATRIXKV_TOKEN=$(ctl "$(http 0)" -o json user add patroni --role admin | jq -r .token)
 export MATRIXKV_TOKEN ETCDCTL_USER=patroni:$MATRIXKV_TOKEN
