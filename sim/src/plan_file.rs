@@ -13,7 +13,7 @@ use crate::{
     invariant::Invariant,
     knobs::{Knobs, PROPHET_NODES},
     plan::{Change, Liveness, Plan, Timed},
-    script::Script,
+    script::{Act, Script},
     span,
 };
 
@@ -103,9 +103,12 @@ impl<F> Written<F> {
 }
 
 impl PlanFile {
+    /// The limit of a plan's file. A recorded one lists each request of its clients.
+    pub const BYTES_MAX: u64 = 16 << 20;
+
     /// Reads and checks `path`; the error names the field.
     pub fn read(path: &Path) -> Result<Self, String> {
-        let text = matrixkv::text::read(path).map_err(|error| error.to_string());
+        let text = matrixkv::text::read_limited(path, Self::BYTES_MAX).map_err(|error| error.to_string());
         text.and_then(|text| Self::parse(&text)).map_err(|error| format!("{}: {error}", path.display()))
     }
 
@@ -202,6 +205,9 @@ fn read_written(text: &str) -> Result<Written<Spanned<Table>>, String> {
     toml::from_str(text).map_err(|error| matrixkv::config::toml_error(text, &error))
 }
 
+/// The longest value that a client writes. That is twice what a node takes by default.
+const VALUE_BYTES_MAX: usize = 16 << 20;
+
 /// Whether the plan can be run at all.
 pub fn check(knobs: &Knobs, plan: &Plan) -> Result<(), String> {
     check_knobs(knobs)?;
@@ -221,6 +227,12 @@ pub fn check(knobs: &Knobs, plan: &Plan) -> Result<(), String> {
             let good = step.node < knobs.nodes && step.key < knobs.keys;
             let there = format!("there are {} nodes and {} keys", knobs.nodes, knobs.keys);
             demand(good, &format!("client {}, \"{step}\": {there}", script.client))?;
+            if let Act::Set(bytes) | Act::SetFor(bytes, _) | Act::SetOnce(bytes) | Act::Append(bytes) | Act::Swap(bytes) =
+                step.act
+                && bytes > VALUE_BYTES_MAX
+            {
+                return Err(format!("client {}, \"{step}\": at most {VALUE_BYTES_MAX} bytes", script.client));
+            }
         }
     }
     Ok(())
@@ -241,6 +253,8 @@ fn check_knobs(knobs: &Knobs) -> Result<(), String> {
     within("replicas", knobs.replicas, 1, knobs.nodes)?;
     within("clients", knobs.clients, 1, CLIENTS_MAX)?;
     within("keys", knobs.keys, 1, 1000)?;
+    within("value-bytes-max", knobs.value_bytes_max, 0, VALUE_BYTES_MAX)?;
+    within("large-value-bytes", knobs.large_value_bytes, 0, VALUE_BYTES_MAX)?;
     within("shards", knobs.shards, 1, knobs.keys)?;
     within("load-factor", knobs.load_factor as usize, 1, 100)?;
     within("skew", knobs.skew as usize, 1, 100)?;

@@ -14,6 +14,12 @@ use std::{
 /// The byte order mark, once it is decoded.
 pub const MARK: char = '\u{feff}';
 
+/// The limit of a file that people write by hand.
+const SMALL_FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// The limit of a line. A value of 60 MiB fits, even if each of its bytes needs an escape.
+const LINE_BYTES_MAX: usize = 256 << 20;
+
 /// Bytes at the start of a text from which its encoding is found.
 const SAMPLE_BYTES: u64 = 4096;
 
@@ -25,9 +31,40 @@ pub fn open(path: &Path) -> io::Result<Box<dyn Read>> {
     Ok(if path == Path::new("-") { Box::new(io::stdin()) } else { Box::new(File::open(expand_home(path))?) })
 }
 
-/// The text of the file that [`open`] opens, as [`decode`] gives it.
+/// As [`open`], but more than `bytes_max` are an error. A regular file gets it at once, and a pipe at that byte.
+pub fn open_limited(path: &Path, bytes_max: u64) -> io::Result<impl Read + use<>> {
+    if path != Path::new("-") && expand_home(path).metadata()?.len() > bytes_max {
+        return Err(too_large(bytes_max));
+    }
+    Ok(Limited { input: open(path)?, bytes: 0, bytes_max })
+}
+
+struct Limited {
+    input: Box<dyn Read>,
+    bytes: u64,
+    bytes_max: u64,
+}
+
+impl Read for Limited {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.input.read(buffer)?;
+        self.bytes += count as u64;
+        if self.bytes > self.bytes_max { Err(too_large(self.bytes_max)) } else { Ok(count) }
+    }
+}
+
+fn too_large(bytes_max: u64) -> io::Error {
+    io::Error::new(ErrorKind::FileTooLarge, format!("it is larger than the limit of {} MiB", bytes_max >> 20))
+}
+
+/// The text of a small file, such as a configuration or a token.
 pub fn read(path: &Path) -> io::Result<String> {
-    decode(open(path)?)
+    read_limited(path, SMALL_FILE_BYTES_MAX)
+}
+
+/// The text of the file that [`open_limited`] opens, as [`decode`] gives it.
+pub fn read_limited(path: &Path, bytes_max: u64) -> io::Result<String> {
+    decode(open_limited(path, bytes_max)?)
 }
 
 /// The whole text. CR and CRLF become LF. Marks go at the start of each line, where `cat` leaves those of its files.
@@ -73,7 +110,11 @@ fn is_utf16(sample: &[u8], order: ByteOrder) -> bool {
 
 fn utf8_line(input: &mut impl BufRead, number: usize) -> io::Result<String> {
     let mut bytes = Vec::new();
-    input.read_until(b'\n', &mut bytes)?;
+    input.take(LINE_BYTES_MAX as u64 + 1).read_until(b'\n', &mut bytes)?;
+    if bytes.len() > LINE_BYTES_MAX {
+        let why = format!("line {number} is longer than the limit of {} MiB", LINE_BYTES_MAX >> 20);
+        return Err(io::Error::new(ErrorKind::InvalidData, why));
+    }
     String::from_utf8(bytes).map_err(|error| {
         let before = &error.as_bytes()[..error.utf8_error().valid_up_to()];
         not_text(number + before.iter().filter(|byte| **byte == b'\r').count())
@@ -131,6 +172,12 @@ pub fn printable(text: &str) -> String {
     if text.contains(is_direction) { text.chars().map(escape).collect() } else { text }
 }
 
+/// As [`printable`], for a whole message, which keeps its line ends and TABs.
+pub fn printable_lines(text: &str) -> String {
+    let line = |line: &str| Vec::from_iter(line.split('\t').map(printable)).join("\t");
+    Vec::from_iter(text.split('\n').map(line)).join("\n")
+}
+
 /// `text` with the result of `escape` in place of each control character.
 pub fn replace_controls(text: &str, escape: impl Fn(char) -> String) -> String {
     let mut replaced = String::with_capacity(text.len());
@@ -151,6 +198,7 @@ mod tests {
     #[test]
     fn no_text_steers_a_terminal() {
         assert_eq!(printable("ä\x1b\u{202e}b"), r"ä\u{1b}\u{202e}b");
+        assert_eq!(printable_lines("a\t\x1b\r\n\nb\n"), "a\t\\u{1b}\\r\n\nb\n");
     }
 
     #[test]

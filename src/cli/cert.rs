@@ -121,7 +121,7 @@ fn make(dir: &Path, days: u32, subject: &Subject, secret: Option<PathBuf>) -> Re
 
 fn read_authority_key(dir: &Path) -> Result<KeyPair, String> {
     let path = dir.join("ca.key");
-    let read = fs::read_to_string(&path);
+    let read = crate::text::read(&path);
     let pem = read.map_err(|error| format!("{}: {error}; `matrixkv cert ca` makes it", path.display()))?;
     KeyPair::from_pem(&pem).map_err(|error| format!("{}: {error}", path.display()))
 }

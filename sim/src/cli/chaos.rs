@@ -218,7 +218,7 @@ impl Chaos {
         if self.seconds.is_some() || self.profile.is_some() {
             return Err("a plan has its own faults and times, so it takes neither --seconds nor --profile".into());
         }
-        let text = matrixkv::text::read(path).map_err(|error| error.to_string());
+        let text = matrixkv::text::read_limited(path, PlanFile::BYTES_MAX).map_err(|error| error.to_string());
         let file = text.and_then(|text| PlanFile::parse_for_program(&text, &knobs));
         let file = file.map_err(|why| format!("{}: {why}", path.display()))?;
         // The real processes have no users.

@@ -114,10 +114,14 @@ fn command(arguments: &str, bug: Option<Bug>) -> String {
     }
 }
 
+/// The limit of a story's file.
+const STORY_BYTES_MAX: u64 = 16 << 20;
+
 /// Prints a story with the output of this build; whether it passes its checks.
 pub fn story(arguments: &Story) -> Result<bool, String> {
     let path = &arguments.file;
-    let file = matrixkv::text::read(path).map_err(|error| format!("{}: {error}", path.display()))?;
+    let file =
+        matrixkv::text::read_limited(path, STORY_BYTES_MAX).map_err(|error| format!("{}: {error}", path.display()))?;
     plant(bug(arguments.bug.as_deref())?);
     let (output, verdict) = story::run(&file);
     if let Some(mistake) = verdict.mistake {

@@ -1,6 +1,12 @@
 //! The command line: run a seed or a plan, sweep over many, compare runs, shrink a failing one, check a history, hunt
 //! planted bugs, measure Prophet.
 
+/// Replaces the standard macro in this module and all below it. A message may quote a key, a file or a node's answer,
+/// and a terminal must not obey the control characters in those.
+macro_rules! eprintln {
+    ($($message:tt)+) => { std::eprintln!("{}", matrixkv::text::printable_lines(&format!($($message)+))) };
+}
+
 mod chaos;
 mod engine;
 mod etcd;

@@ -134,7 +134,8 @@ impl Test {
         let (seeds, path) = (variable(SEED_VARIABLE), variable(PLAN_VARIABLE));
         if let Some(path) = &path {
             let named = |why: String| format!("{PLAN_VARIABLE}={path}: {why}");
-            let text = matrixkv::text::read(Path::new(path)).map_err(|error| named(error.to_string()))?;
+            let text = matrixkv::text::read_limited(Path::new(path), PlanFile::BYTES_MAX)
+                .map_err(|error| named(error.to_string()))?;
             let seed = PlanFile::parse_for_program(&text, &Knobs::draw_for_program(0)).map_err(named)?.knobs.seed;
             (self.plan, self.seeds) = (Some(text), seed..seed.saturating_add(1));
         }

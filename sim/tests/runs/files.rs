@@ -77,3 +77,24 @@ fn a_plan_is_swept_over_seeds_and_shrunk_within_its_runs() {
     assert!(shrunk.contains("after 4 runs (the limit)"), "{shrunk}");
     assert!(folder.join("seed-1.toml").is_file() && !folder.join("sim").exists());
 }
+
+#[test]
+fn a_bad_file_is_refused_in_plain_text() {
+    let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join("bad-file.toml");
+    let refusal = |command: &[&str]| {
+        let output = std::process::Command::new(env!("CARGO_BIN_EXE_matrixkv-sim")).args(command).arg(&path).output();
+        let output = output.unwrap();
+        assert_eq!(output.status.code(), Some(2), "{command:?}");
+        String::from_utf8(output.stderr).unwrap()
+    };
+    for command in [["run", "--plan"], ["chaos", "--target"]] {
+        fs::write(&path, "\"a\\u001b[31m\" = 1\n").unwrap();
+        let error = refusal(&command);
+        assert!(error.contains("[31m") && !error.contains('\x1b'), "{error:?}");
+        fs::File::create(&path).unwrap().set_len(17 << 20).unwrap();
+        assert!(refusal(&command).contains("larger than the limit"), "{command:?}");
+    }
+    let plan = "[[client]]\nclient = 0\nasks = ['node0: set 2 to 99999999999 bytes']\n";
+    assert!(PlanFile::parse(plan).unwrap_err().contains("at most 16777216 bytes"));
+    assert!(PlanFile::parse("knobs.large-value-bytes = 99999999999").unwrap_err().contains("large-value-bytes"));
+}

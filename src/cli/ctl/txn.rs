@@ -17,6 +17,9 @@ use crate::{
     text,
 };
 
+/// The limit of the file. By default, a node takes an eighth of that.
+const FILE_BYTES_MAX: u64 = 64 << 20;
+
 /// The options of `txn`.
 #[derive(Debug, Args)]
 pub struct TxnFile {
@@ -59,7 +62,7 @@ pub(super) async fn txn<E: Env>(client: &Client<E>, TxnFile { file, idempotency_
 
 fn read(file: &Path) -> Result<Transaction, String> {
     let name = if file == Path::new("-") { "standard input".into() } else { file.display().to_string() };
-    let json = text::read(file).map_err(|error| format!("{name}: {error}"))?;
+    let json = text::read_limited(file, FILE_BYTES_MAX).map_err(|error| format!("{name}: {error}"))?;
     Transaction::parse(json.as_bytes()).map_err(|error| format!("{name} is not a transaction: {error}"))
 }
 

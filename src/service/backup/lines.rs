@@ -7,6 +7,9 @@ use std::{
 
 use super::storage::Storage;
 
+/// The longest key and value that a node can be configured for, with an escape for each byte.
+const LINE_BYTES_MAX: u64 = 4 * ((1 << 30) + (1 << 20)) + 2;
+
 /// A position in a file.
 pub(super) struct Lines<'a> {
     pub storage: &'a dyn Storage,
@@ -39,6 +42,12 @@ impl<'a> Lines<'a> {
         let mut line = Vec::new();
         loop {
             let mut rest = &self.piece[self.taken..];
+            // A damaged file may have gigabytes without a line end. A lower limit would refuse the longest values.
+            if !line.is_empty() && (line.len() as u64 > LINE_BYTES_MAX || line.try_reserve(rest.len()).is_err()) {
+                let (path, megabytes) = (self.path.display(), line.len() >> 20);
+                let why = format!("{path}: a line of over {megabytes} MiB is too long to be read");
+                return Err(io::Error::new(io::ErrorKind::OutOfMemory, why));
+            }
             let bytes = rest.read_until(b'\n', &mut line).expect("memory is readable");
             self.taken += bytes;
             self.offset += bytes as u64;
