@@ -111,6 +111,7 @@ fn commands_have_the_replies_of_redis() {
         ("FLUSHDB", "+OK\r\n"),
         ("KEYS *", "*0\r\n"),
         ("SELECT 1", "-ERR DB index is out of range\r\n"),
+        ("SELECT 0", "+OK\r\n"),
         ("HELLO 3 SETNAME me", ""),
         ("GET k", "_\r\n"),
         ("QUIT", "+OK\r\n"),
@@ -173,6 +174,7 @@ fn a_malformed_command_is_refused_and_takes_no_memory() {
     let node = start(&folder);
     for (bytes, part) in [
         (&b"*10000000000\r\n"[..], "invalid multibulk length"),
+        (b"*1000000000\r\n", "invalid multibulk length"),
         (b"*1\r\n$999999999999\r\n", "invalid bulk length"),
         (b"*1\r\nGET\r\n", "expected '$', got 'G'"),
         (&[b'x'; 70_000], "too big inline request"),

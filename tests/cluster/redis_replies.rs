@@ -156,6 +156,7 @@ fn the_administrator_learns_what_a_client_does_not_notice() {
     let mut line = connect(&node);
     line.send(b"SELECT 1\r\nSELECT 2\r\nFLUSHDB\r\n");
     assert!([line.reply(), line.reply(), line.reply()][2].contains("REDIS_CACHE_DB"));
+    assert_eq!(line.ask("SELECT 0"), "+OK\r\n");
     let words = |count, value| (0..count).map(|key| format!(" k{key} {value}")).collect::<String>();
     assert_eq!(line.ask(&format!("MSET{}", words(1024, "v"))), "+OK\r\n");
     assert_eq!(line.ask(&format!("MSET{}", words(1025, "v"))), "+OK\r\n");

@@ -240,7 +240,9 @@ fn command_of<E: Env>(request: Request, session: &mut Session<E>, batch: &Batch<
     let max = batch.front.limits.body_bytes_max;
     let (name, why) = match request {
         Request::Args(args) => {
-            return parse(&args, batch.front.env.unix_time().as_millis() as u64).map_err(Reply::Error);
+            let command = parse(&args, batch.front.env.unix_time().as_millis() as u64).map_err(Reply::Error)?;
+            session.check_database(&command, batch)?;
+            return Ok(command);
         }
         Request::Skipped(name, why) => (name, why),
     };

@@ -1,8 +1,9 @@
 //! The database that a client believes it has selected. There is only database 0, but Laravel and ioredis go on after a
-//! refused `SELECT 1`. Clearing their cache would then delete the keys of all other programs.
+//! refused `SELECT 1`. They would then read, overwrite and flush the keys of all other programs.
 
 use bytes::Bytes;
 
+use super::{name::Name, parse::Command};
 use crate::{env::Env, error::Error, front::Front, log, metrics::RedisEvent, wire::number};
 
 /// The effect of the `SELECT` commands of a connection.
@@ -32,22 +33,33 @@ impl Database {
             log::warn!(
                 from = front.client_address(),
                 user = front.caller().name(),
-                "a Redis client selects a database other than 0, and may go on in database 0; set its database to 0"
+                "a Redis client selects a database other than 0, so its commands are refused; set its database to 0"
             );
         }
     }
 
-    /// Whether the connection may use `FLUSHDB`.
-    pub fn check_flush<E: Env>(&self, front: &Front<E>) -> Result<(), Error> {
-        if !self.is_other {
+    /// Refuses a command on the keys of the selected database, if that is not database 0.
+    pub fn check<E: Env>(&self, command: &Command, front: &Front<E>) -> Result<(), Error> {
+        if !self.is_other || !uses_selected_database(command) {
             return Ok(());
         }
-        front.count_redis(RedisEvent::FlushRefused);
+        if matches!(command, Command::Other(Name::FlushDb, _)) {
+            front.count_redis(RedisEvent::FlushRefused);
+        }
         // phpredis raises an exception for `NOPERM`. For `ERR` it returns false, which hides the advice.
         Err(Error::denied(
-            "nothing is deleted: SELECT was refused, so this would flush database 0, which all clients share. Give \
-             this client a user that may write only its own prefix, and set its database to 0 (REDIS_CACHE_DB in \
-             Laravel, db in ioredis, or /0 in the URL), or send SELECT 0",
+            "nothing is done: SELECT was refused, so this would use database 0, which all clients share. Give this \
+             client a user that may write only its own prefix, and set its database to 0 (REDIS_CACHE_DB in Laravel, \
+             db in ioredis, or /0 in the URL), or send SELECT 0",
         ))
+    }
+}
+
+fn uses_selected_database(command: &Command) -> bool {
+    match command {
+        Command::OnKeys(..) => true,
+        // `FLUSHALL` means all databases, whichever one is selected.
+        Command::Invalid(_) | Command::Other(Name::FlushAll, _) => false,
+        Command::Other(name, _) => name.is_on_all_keys() || name.runs_script() || *name == Name::Watch,
     }
 }

@@ -11,8 +11,8 @@ use super::{
 };
 use crate::wire::number;
 
-/// Arguments of one request. One with more cannot even be skipped.
-const ARGS_MAX: i64 = i32::MAX as i64;
+/// Arguments of one request. One that announces more is refused at once, instead of being skipped.
+const ARGS_MAX: i64 = 1 << 20;
 /// Bytes of one argument. A longer one cannot even be skipped.
 const ARG_BYTES_MAX: i64 = 512 << 20;
 /// Bytes of a line, such as a length, or a typed request.

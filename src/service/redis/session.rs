@@ -193,6 +193,15 @@ impl<E: Env> Session<E> {
         Ok(command)
     }
 
+    /// Refuses a command on keys after a refused `SELECT`.
+    pub fn check_database(&mut self, command: &Command, batch: &Batch<E>) -> Result<(), Reply> {
+        let Err(failure) = self.database.check(command, &batch.front) else { return Ok(()) };
+        if let Command::Other(name, _) = command {
+            self.note_failure(*name, &failure);
+        }
+        Err(batch.error(&batch.front.caller().demand(Role::Client).err().unwrap_or(failure)))
+    }
+
     /// Runs a command that does not run together with others, or queues it.
     pub async fn run(&mut self, command: Command, batch: &mut Batch<E>) -> Held {
         use Name::{Discard, Exec, Multi, Quit, Reset};
@@ -365,10 +374,6 @@ impl<E: Env> Session<E> {
             }
             (Name::Scan, [cursor, options @ ..]) => batch.with_memory(|| self.scan(batch, cursor, options)).await,
             (Name::FlushDb | Name::FlushAll, [] | [_]) if args.iter().all(is_mode) => {
-                // `FLUSHALL` means all databases, whichever one is selected.
-                if name == Name::FlushDb {
-                    self.database.check_flush(&batch.front)?;
-                }
                 all_keys::flush(&batch.front).await.map(Held::from)
             }
             _ => Ok(Reply::Error(SYNTAX.into()).into()),

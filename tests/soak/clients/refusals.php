@@ -19,6 +19,7 @@ try {
 } catch (RedisException $error) {
     check("the error names no setting", str_contains($error->getMessage(), "REDIS_CACHE_DB"));
 }
+$cache->select(0);
 
 $store->watch(["php:a", str_repeat("k", 5000)]);
 $store->multi()->del("php:a")->exec();

@@ -101,8 +101,11 @@ async fn judge<G: Cluster>(
     let Some(flush) = flush else { return Ok(None) };
     let words: Vec<_> = flush.split(' ').map(str::as_bytes).collect();
     other.ask(&[b"SELECT", b"1"]).await.map_err(|error| error.to_string())?;
-    if let Reply::Status(status) = other.ask(&[b"FLUSHDB"]).await.map_err(|error| error.to_string())? {
-        return Ok(Some(format!("FLUSHDB -> {status} at node{other_node}, after a refused SELECT")));
+    for command in ["SET other-database 1", "FLUSHDB"] {
+        let words: Vec<_> = command.split(' ').map(str::as_bytes).collect();
+        if let Reply::Status(status) = other.ask(&words).await.map_err(|error| error.to_string())? {
+            return Ok(Some(format!("{command} -> {status} at node{other_node}, after a refused SELECT")));
+        }
     }
     // `FLUSHALL` means all databases, so the refused `SELECT` must not stop it.
     let flushing = if flush.starts_with("FLUSHALL") { &mut other } else { &mut connection };

@@ -45,7 +45,7 @@ const COMMANDS: [(&str, &str); 44] = [
     ("SCAN 0 COUNT 0", "ERR syntax"),
     ("SCAN 0 MATCH", "ERR syntax"),
     ("SCAN 0 ORDER up", "ERR syntax"),
-    ("SELECT 1", "ERR DB index"),
+    ("SELECT", "ERR wrong number"),
     ("EXEC", "ERR EXEC without MULTI"),
     ("DISCARD", "ERR DISCARD without MULTI"),
     ("WATCH", "ERR wrong number"),
