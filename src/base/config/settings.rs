@@ -146,13 +146,11 @@ impl Walk<'_> {
             .to_string()
             .contains("${")
             .then(|| format!("a file expands no variables; the environment sets this key by {}", key.variable()));
-        let Some(setting) = key.kind.read(value) else {
+        let Some(setting) = key.kind.read(value).filter(|_| ambiguity.is_none()) else {
             let cause = ambiguity.map(String::from).or(unexpanded).or_else(|| value.as_str().and_then(lookalike));
             let cause = cause.map_or_else(String::new, |why| format!(" ({why})"));
             return Err(self.refuse(key.path, value, format!("{}{cause}", key.kind)));
         };
-        let doubt = |why| Warning::ambiguous(self.file, key.path, format!("{value} counts as months: {why}"));
-        self.warnings.extend(ambiguity.map(doubt));
         // A path that begins with a variable has a warning of its own, and keys of users may look like anything.
         if let Some(why) = unexpanded.filter(|_| matches!(key.kind, Kind::Name | Kind::Names | Kind::Labels)) {
             self.warnings.push(Warning::ambiguous(self.file, key.path, format!("{value} counts as it stands: {why}")));

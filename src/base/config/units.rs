@@ -102,15 +102,15 @@ pub(super) fn has_capital_m(text: &str) -> bool {
     has_number && text.split(|letter: char| !letter.is_alphabetic()).any(|unit| unit == "M")
 }
 
-/// As [`parse_duration`], but the unit `M` is refused. An error names the cause.
+/// A duration that a user has written, such as `15s`, `15S` or `1h 30m`. The unit `M` is refused, and an error names the
+/// cause.
 pub fn read_duration(text: &str) -> Result<Duration, String> {
     let why = if has_capital_m(text) { MONTH_OR_MINUTE } else { "each number needs a unit: ms, s, m, h or d" };
     let duration = parse_duration(text).filter(|_| !has_capital_m(text));
     duration.ok_or_else(|| format!("{text:?} is not a duration such as \"12s 500ms\": {why}"))
 }
 
-/// A duration such as `15s`, `15S` or `1h 30m`. `M` is a month, since files that nodes start with may have it. Beside
-/// other capitals, as in `1H30M`, it is refused.
+/// A stored duration. Unlike [`read_duration`] it takes `M` for a month, since a setting in Prophet's log may have it.
 pub fn parse_duration(text: &str) -> Option<Duration> {
     let text = if has_capital_m(text) { text.to_owned() } else { text.to_ascii_lowercase() };
     // The parts are added here, because humantime panics over some sums that are too large.
