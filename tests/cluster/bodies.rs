@@ -77,7 +77,7 @@ fn json_takes_no_more_memory_than_its_bytes() {
     let value = [&b"\x01\xff\t\""[..], "\u{20ac}".as_bytes()].concat().repeat(20_000);
     within("the value is written", || node.request("PUT", "/kv/k", &value).status == 200);
     for row in [&asked(&node, "/get?key=k"), &asked(&node, "/scan")["rows"][0]] {
-        assert!(row["value"] == *String::from_utf8_lossy(&value));
+        assert!(row.get("value").is_none(), "a value that is not UTF-8 has no text");
         assert!(row["value-base64"] == BASE64_STANDARD.encode(&value));
     }
     assert!(asked(&node, "/export")["rows"] == format!("k\t{}\n", escape(&value)));

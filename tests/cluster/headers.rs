@@ -98,53 +98,49 @@ fn writes_refuse_headers_that_they_cannot_obey() {
 }
 
 #[test]
-fn an_unknown_parameter_is_named_unless_it_resembles_one_of_ours() {
+fn a_write_with_an_unknown_parameter_is_refused() {
     let folder = Folder::new();
     let node = single(&folder, "");
-    within("it serves", || node.writes("other", "v"));
+    within("it serves", || node.writes("k", "old"));
     let (set, key) = (r#"{"key":"k","value":"v"}"#, r#"{"key":"k"}"#);
-    for name in [
-        "tll",
-        "TTL",
-        "tl",
-        "%74ll",
-        "ttl_ms",
-        "ifMatch",
-        "if-none-mtach",
-        "idempotency_key",
-        "nx",
-        "a=1?ttl",
-        "amp;ttl",
-    ] {
-        assert_eq!(ask(&node, "POST", &format!("/set?_=1&{name}=1s"), "", set).status, 400, "{name}");
+    let writes = [
+        ("POST", "/set?", set),
+        ("POST", "/delete?", key),
+        ("PUT", "/kv/k?", "v"),
+        ("DELETE", "/kv/k?", ""),
+        ("POST", "/txn?", r#"{"then":[{"op":"delete","key":"k"}]}"#),
+        ("POST", "/batch?", r#"{"op":"delete","key":"k"}"#),
+        ("POST", "/import?key-bytes=1&", "kv"),
+        ("POST", "/delete-range?", r#"{"prefix":"k"}"#),
+        ("POST", "/split?", key),
+        ("POST", "/config?", r#"{"key":"max-replicas","value":"1"}"#),
+        ("POST", "/prophet?", r#"{"lost":[]}"#),
+    ];
+    for (method, target, body) in writes {
+        for query in ["cas=0", "prevExist=false", "expires=30", "dry=true", "pretty", "_=1&tll=1s", "_=1?ttl=1s"] {
+            let answer = ask(&node, method, &format!("{target}{query}"), "", body);
+            assert_eq!(answer.status, 400, "{target}{query}: {answer:?}");
+        }
     }
-    for name in ["prefx", "from", "to", "preview"] {
-        assert_eq!(ask(&node, "POST", &format!("/delete-range?{name}=a"), "", r#"{"all":true}"#).status, 400, "{name}");
-    }
-    assert_eq!(ask(&node, "PUT", "/kv/k?t=1", "", "v").status, 400, "it may be the rest of the key");
-    assert!(node.has_nothing_at("k") && node.reads("other", "v"));
+    assert!(node.reads("k", "old"));
 
-    for (method, target, body, names) in [
-        ("POST", "/set?_=123&trace=%ff&version=2&ts=100%&pretty", set, "_, trace, version, ts, pretty"),
-        ("POST", "/delete?tag=a&tag=b", key, "tag, tag"),
-        ("POST", "/txn?t=1", r#"{"then":[{"op":"delete","key":"k"}]}"#, "t"),
-        ("POST", "/import?source=a&key-bytes=1", "kv", "source"),
-        ("POST", "/delete-range?a\\b", r#"{"prefix":"k"}"#, "a%5Cb"),
-        ("POST", "/split?_=123", key, "_"),
-        ("POST", "/config?by=ops", r#"{"key":"max-replicas","value":"1"}"#, "by"),
-        ("POST", "/prophet?_=123", r#"{"lost":[]}"#, "_"),
-        ("GET", "/status?format=json", "", "format"),
-        ("GET", "/get?key=k&_=123", "", "_"),
-        ("PUT", "/kv/k?_=123", "v", "_"),
-        ("POST", "/set?a=1&ttl=1h&b=2", set, "a, b"),
-    ] {
-        let answer = ask(&node, method, target, "", body);
-        let warning = format!("warning: 299 - \"unknown parameters had no effect: {names}\"\r\n");
-        assert!(answer.status == 200 && answer.head.contains(&warning), "{target}: {answer:?}");
+    for (method, target, body) in writes.into_iter().chain([("GET", "/get?key=k&", "")]) {
+        let answer = ask(&node, method, &format!("{target}_=123"), "", body);
+        let warning = "warning: 299 - \"unknown parameters had no effect: _\"\r\n";
+        assert!(answer.status == 200 && answer.head.contains(warning), "{target}: {answer:?}");
     }
-    assert!(ask(&node, "GET", "/kv/k", "", "").head.contains("\r\nttl: 3"));
-    let many = ask(&node, "POST", &format!("/set?{}", vec!["n".repeat(200); 30].join("&")), "", set);
-    assert!(many.status == 200 && many.head.len() < 2048, "{many:?}");
+    let many = ask(&node, "GET", &format!("/status?a\\b&{}", vec!["n".repeat(200); 30].join("&")), "", "");
+    assert!(many.status == 200 && many.head.contains("no effect: a%5Cb, nn") && many.head.len() < 2048, "{many:?}");
+}
+
+#[test]
+fn a_head_over_its_limit_is_refused() {
+    let folder = Folder::new();
+    let node = single(&folder, "");
+    for (bytes, status) in [(63 << 10, 200), (64 << 10, 431), (100_000, 431)] {
+        let header = format!("filler: {}\r\n", "x".repeat(bytes));
+        assert_eq!(ask(&node, "GET", "/version", &header, "").status, status, "{bytes} bytes");
+    }
 }
 
 #[test]

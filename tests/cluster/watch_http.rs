@@ -132,7 +132,7 @@ fn a_watch_has_each_kind_of_change_and_resumes_behind_any_event() {
     assert!(node.writes("b", "new"));
     assert_eq!(node.request("PUT", "/kv/a/%FF?ttl=50ms", b"\xfe\n").status, 200);
     within("it expires", || send(&node, "HEAD /kv/a/%FF", "", "").head().status == 404);
-    assert_eq!(node.request("POST", "/delete-range", br#"{"start":"a/2","end":""}"#).status, 200);
+    assert_eq!(node.request("POST", "/delete-range", br#"{"start":"a/2","end-base64":""}"#).status, 200);
     assert!(node.writes("a/2", "last"));
     let all = ["delete a/1", "a/2=x", r"a/\xff=\xfe\n", r"expire a/\xff", "delete-range a/2..a0", "a/2=last"];
     for event in all {
@@ -387,7 +387,10 @@ fn a_user_watches_its_prefixes_for_as_long_as_it_has_them() {
     assert_eq!(stream.next(), ["row a/1=v", "row c/1=v", "listed"]);
     ["b/2", "c/2"].into_iter().for_each(put);
     assert_eq!(stream.next(), ["c/2=v"]);
-    assert_eq!(send(&node, "POST /delete-range", &bearer(&root), r#"{"start":"b","end":""}"#).answer().status, 200);
+    assert_eq!(
+        send(&node, "POST /delete-range", &bearer(&root), r#"{"start":"b","end-base64":""}"#).answer().status,
+        200
+    );
     assert_eq!(stream.next(), ["delete-range c/..c0"]);
     let bob = bearer(&add(Some(&root), &node, &["bob", "--read", "a/", "--read", "b/", "--read", "c/"]));
     let mut wider = Stream::of(send(&node, &format!("GET /watch?token={}", stream.token()), &bob, ""));

@@ -49,7 +49,7 @@ for proxy in "http://127.0.0.1:$plain" "http://127.0.0.1:$advised"; do
     expect 200 -X PUT -d first "$proxy/kv/a%2F%2Fb"
     expect 200 -X PUT -d second -H "If-Match: \"$(ctl "$(http 0)" get a//b --print-version)\"" "$proxy/kv/a%2F%2Fb"
     expect 412 -X PUT -d third -H 'If-None-Match: *' "$proxy/kv/a%2F%2Fb"
-    expect 200 -d '{"key":"a//b"}' "$proxy/delete?$(seq -f 'unknown-%0100g' -s '&' 60)"
+    expect 200 "$proxy/status?$(seq -f 'unknown-%0100g' -s '&' 60)"
     expect 200 "$proxy/ui/events"
     grep -q '^event: status' "$work/body" || fail "nginx holds back the events of the console"
 done

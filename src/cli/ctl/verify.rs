@@ -119,6 +119,7 @@ async fn read_back<E: Env>(
 
 fn compare(key: &str, value: &str, body: &[u8]) -> Result<(), String> {
     match serde_json::from_slice::<Read>(body) {
+        Ok(read) if read.value_base64.is_some() => Err(format!("{key:?}: is not UTF-8, and {value:?} in the file")),
         Ok(read) if read.found && read.value == value => Ok(()),
         Ok(read) if read.found => Err(format!("{key:?}: is {:?}, and {value:?} in the file", read.value)),
         Ok(_) => Err(format!("{key:?}: is missing")),

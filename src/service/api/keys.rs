@@ -48,12 +48,13 @@ pub struct Written<'a> {
 
 /// The answer to a read of one key.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(extend("required" = ["key", "error", "found"])))]
 #[serde(rename_all = "kebab-case")]
 pub struct Read<'a> {
     /// The key of the request.
     pub key: Cow<'a, str>,
-    /// The value. Bytes that are not UTF-8 are shown as replacement characters.
+    /// The value. It is left out if it is not UTF-8.
+    #[serde(default)]
     pub value: Cow<'a, str>,
     /// The reason why the request has failed; empty if it has not.
     pub error: Cow<'a, str>,
@@ -106,7 +107,7 @@ pub struct Cut {
 pub struct Row {
     /// The key. Bytes that are not UTF-8 are shown as replacement characters.
     pub key: String,
-    /// The value, likewise. It is left out with `keys-only`.
+    /// The value. It is left out if it is not UTF-8, and with `keys-only`.
     #[serde(default)]
     pub value: String,
     /// The key in base64, if it is not UTF-8.
@@ -128,16 +129,16 @@ pub struct DeleteRange {
     /// The prefix in base64.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub prefix_base64: Option<String>,
-    /// The first key of a range. It needs an `end`.
+    /// The first key of a range. It must not be empty, and needs an `end`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub start: Option<String>,
     /// The first key in base64.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub start_base64: Option<String>,
-    /// The first key beyond the range; empty for the end of all keys. It needs a `start`.
+    /// The first key beyond the range. It must not be empty, and needs a `start`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub end: Option<String>,
-    /// The end in base64.
+    /// The end in base64; empty for the end of all keys.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub end_base64: Option<String>,
     /// True for all keys of the cluster.

@@ -99,8 +99,16 @@ impl Escaped<'_> {
 
     /// As [`Self::field`] in base64, unless JSON can carry the bytes as text.
     pub fn exact_field(&mut self, json: &str, bytes: &Bytes) -> Result<(), Full> {
-        let is_text = bytes.is_ascii() || str::from_utf8(bytes).is_ok();
-        if is_text { Ok(()) } else { self.field(json, Form::Base64, bytes) }
+        if is_text(bytes) { Ok(()) } else { self.field(json, Form::Base64, bytes) }
+    }
+
+    /// Adds a comma and the field `value`, or `value-base64` if JSON cannot carry the bytes as text.
+    pub fn value(&mut self, bytes: &Bytes) -> Result<(), Full> {
+        if is_text(bytes) {
+            self.field(r#","value""#, Form::Text, bytes)
+        } else {
+            self.field(r#","value-base64""#, Form::Base64, bytes)
+        }
     }
 
     /// Adds to a string that is open.
@@ -150,6 +158,10 @@ impl Escaped<'_> {
         self.shares.push(self.memory.take_or_all(bytes)?);
         Ok(())
     }
+}
+
+fn is_text(bytes: &[u8]) -> bool {
+    bytes.is_ascii() || str::from_utf8(bytes).is_ok()
 }
 
 impl Form {

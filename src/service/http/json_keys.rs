@@ -84,9 +84,8 @@ fn found<E: Env>(front: &Front<E>, name: &str, value: Option<Bytes>) -> Result<R
     let outcome = if value.is_some() { r#","error":"","found":true"# } else { r#","error":"","found":false"# };
     let value = value.unwrap_or_default();
     json.field(r#"{"key""#, Form::Text, &Bytes::copy_from_slice(name.as_bytes()))?;
-    json.field(r#","value""#, Form::Text, &value)?;
+    json.value(&value)?;
     json.raw(outcome);
-    json.exact_field(r#","value-base64""#, &value)?;
     json.raw("}");
     json.finish()
 }

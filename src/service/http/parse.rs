@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 
 use super::{error::ApiError, request::json};
 use crate::{
-    config::{Limits, parse_duration},
+    config::{Limits, read_duration},
     types::ShardId,
     wire::{CutId, Edit, Ttl},
 };
@@ -48,10 +48,10 @@ pub(super) fn query_ttl(uri: &Uri, takes_ttl: bool, hint: &str) -> Result<Ttl, A
 }
 
 pub(super) fn ttl(value: &str) -> Result<Ttl, ApiError> {
-    let millis = parse_duration(value).and_then(|ttl| u64::try_from(ttl.as_millis()).ok());
-    let millis = millis.filter(|millis| (1..=Ttl::MILLIS_MAX).contains(millis));
-    let why = || format!("ttl={value}: a duration from 1ms to 1000 years is valid, such as 30s or 1h30m");
-    Ok(Ttl::Millis(millis.ok_or_else(|| ApiError::bad("", why()))?))
+    let valid = || format!("ttl={value}: a duration from 1ms to 1000 years is valid, such as 30s or 1h30m");
+    let ttl = read_duration(value).map_err(|why| ApiError::bad("", format!("{}; {why}", valid())))?;
+    let millis = u64::try_from(ttl.as_millis()).ok().filter(|millis| (1..=Ttl::MILLIS_MAX).contains(millis));
+    Ok(Ttl::Millis(millis.ok_or_else(|| ApiError::bad("", valid()))?))
 }
 
 /// The `Idempotency-Key` of a request.

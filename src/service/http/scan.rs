@@ -58,12 +58,9 @@ fn page<E: Env>(
     for (place, (key, value)) in rows.iter().enumerate() {
         json.field(if place == 0 { r#"{"key""# } else { r#",{"key""# }, Form::Text, key)?;
         if detail == ScanDetail::Values {
-            json.field(r#","value""#, Form::Text, value)?;
+            json.value(value)?;
         }
         json.exact_field(r#","key-base64""#, key)?;
-        if detail == ScanDetail::Values {
-            json.exact_field(r#","value-base64""#, value)?;
-        }
         json.raw("}");
     }
     // Behind the last key of a descending page lie the rows that it has shown.

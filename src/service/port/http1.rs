@@ -140,6 +140,7 @@ impl Server {
                 .header_read_timeout(idle_max)
                 .keep_alive(!is_spare)
                 .max_headers(limits.headers_max)
+                .max_header_size(limits.header_bytes_max)
                 .max_buf_size(limits.header_bytes_max.max(BUFFER_MIN))
                 // A client may close its side after its last request, and wait for the answer.
                 .half_close(true)

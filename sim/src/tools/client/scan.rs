@@ -183,6 +183,7 @@ async fn page(
     struct Row {
         key: String,
         key_base64: Option<String>,
+        #[serde(default)]
         value: String,
     }
     let encoded = |key| utf8_percent_encode(key, NON_ALPHANUMERIC);

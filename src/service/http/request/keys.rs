@@ -91,8 +91,14 @@ fn last_event_id(headers: &HeaderMap) -> Result<Option<&str>, ApiError> {
     id.map_err(|_| bad(format!("{LAST_EVENT_ID}: the id of an event is valid")))
 }
 
-/// The range of `POST /delete-range`. A field that a script has left empty must not mean all keys.
+/// The range of `POST /delete-range`. A field that a script has left empty must not widen the range.
 pub fn to_delete(asked: DeleteRange, limits: &Limits) -> Result<KeyRange, ApiError> {
+    // The empty base64 forms are the explicit way to ask for an open end, and the Rust client sends them.
+    for (name, text, base64) in [("start", &asked.start, &asked.start_base64), ("end", &asked.end, &asked.end_base64)] {
+        if text.as_deref() == Some("") && base64.is_none() {
+            return Err(bad(format!(r#"{name} is empty; to delete without that bound, send "{name}-base64": """#)));
+        }
+    }
     let prefix = field_bytes("prefix", asked.prefix, asked.prefix_base64, limits)?;
     let start = field_bytes("start", asked.start, asked.start_base64, limits)?;
     let end = field_bytes("end", asked.end, asked.end_base64, limits)?;

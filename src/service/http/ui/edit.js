@@ -10,7 +10,7 @@ async function ask(action, key, value) {
     throw new Error(`status ${answer.status} without an answer of the node${action === "get" ? "" : "; the key may have changed"}`);
   });
   if (!answer.ok) throw new Error(said.error);
-  if (action === "get") return said.found ? said.value : `${key} is missing`;
+  if (action === "get") return said.found ? (said.value ?? escapedBytes(exactBytes(said, "value"))) : `${key} is missing`;
   return action === "set" ? `${key} is written` : `${key} is deleted`;
 }
 
