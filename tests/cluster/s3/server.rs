@@ -158,7 +158,7 @@ fn read_request(stream: &mut impl BufRead) -> Option<Request> {
     let decode = |text: &str| percent_decode_str(text).decode_utf8().unwrap().into_owned();
     let head = Vec::from_iter(stream.lines().map_while(Result::ok).take_while(|line| !line.is_empty()));
     let [method, target, _] = Vec::from_iter(head.first()?.split(' '))[..] else { return None };
-    let (path, query) = target.split_once('?')?;
+    let (path, query) = target.split_once('?').unwrap_or((target, ""));
     let query = query.split('&').filter_map(|pair| pair.split_once('='));
     let headers = head.iter().filter_map(|line| line.split_once(": "));
     let headers = BTreeMap::from_iter(headers.map(|(name, value)| (name.to_lowercase(), value.to_owned())));
@@ -166,7 +166,7 @@ fn read_request(stream: &mut impl BufRead) -> Option<Request> {
     stream.read_exact(&mut body).ok()?;
     Some(Request {
         method: method.into(),
-        key: decode(path.strip_prefix("/bucket/")?),
+        key: decode(path.strip_prefix("/bucket/").unwrap_or(path)),
         query: query.map(|(name, value)| (decode(name), decode(value))).collect(),
         headers,
         body,
@@ -176,6 +176,11 @@ fn read_request(stream: &mut impl BufRead) -> Option<Request> {
 fn serve_connection(stream: impl Read + Write, bucket: &Mutex<Bucket>) -> io::Result<()> {
     let mut stream = BufReader::new(stream);
     while let Some(request) = read_request(&mut stream) {
+        // Before it sends a session token, `ctl` checks with this unsigned request that the port does not expect TLS.
+        if request.key == "/" {
+            stream.get_mut().write_all(b"HTTP/1.1 403 X\r\ncontent-length: 0\r\n\r\n")?;
+            continue;
+        }
         let mut locked = bucket.lock().unwrap();
         locked.requests += 1;
         let fault = locked.faults.as_mut().map_or(Fault::None, |faults| faults(&request));
