@@ -314,7 +314,8 @@ mod tests {
         assert!(asks.iter().all(|ask| ask[6] == true), "both are in the counterexample: {asks:?}");
         assert!(asks[0][2].as_u64() < asks[1][1].as_u64(), "they have times although the history has none");
         let card = run["card"].as_str().unwrap();
-        for part in [">stale read<", ">key &quot;k&quot;<", "\"done\"", ">write &quot;&lt;new&gt;&quot;<", "\"wrong\""] {
+        for part in [">stale read<", ">key &quot;k&quot;<", "\"done\"", ">write &quot;&lt;new&gt;&quot;<", "\"wrong\""]
+        {
             assert!(card.contains(part), "no {part} in {card}");
         }
     }
