@@ -29,6 +29,8 @@ pub enum Cause {
         /// The lowest number that the shard would have executed.
         next: u64,
     },
+    /// The key remembers another request with this `Idempotency-Key`.
+    ReusedName,
     /// The caller has no valid token.
     Unauthenticated,
     /// The caller lacks the right.
@@ -116,6 +118,7 @@ impl Error {
             Refused::StaleNumber(StaleNumber { next }) => {
                 return Error::new(Cause::StaleNumber { next }, refusal.text.as_str());
             }
+            Refused::ReusedName => return Error::new(Cause::ReusedName, refusal.to_string()),
             Refused::NotLeader(_) | Refused::StaleEpoch(_) | Refused::NoSuchShard(_) | Refused::Unavailable => {
                 Cause::Unavailable
             }
@@ -185,7 +188,9 @@ impl Error {
     /// Whether the request or its caller must change before it can succeed.
     fn is_final(&self) -> bool {
         match self.cause {
-            Cause::Invalid | Cause::StaleNumber { .. } | Cause::Unauthenticated | Cause::Denied => true,
+            Cause::Invalid | Cause::StaleNumber { .. } | Cause::ReusedName | Cause::Unauthenticated | Cause::Denied => {
+                true
+            }
             Cause::Starting
             | Cause::Stopping
             | Cause::NeedsVersion { .. }

@@ -105,6 +105,8 @@ fn a_retry_changes_nothing_in_a_batch_or_alone() {
         line.send(format!("{head}content-length: 5\r\n\r\nfirst").as_bytes());
         assert!(line.answer().status == 200 && node.reads(name, "later"));
     }
+    let changed = batch(&node, "", &[json!({"op":"delete","key":"idempotency-key","idempotency-key":"k"})]);
+    assert!(statuses(&changed) == [422] && node.reads("idempotency-key", "later"));
     let stale = batch(&node, "", &[json!({"op":"delete","key":"a","client-session":"s 1"})]);
     assert_eq!((&stale[0]["status"], &stale[0]["next-number"]), (&json!(409), &json!(4_000_000_000_000_001_u64)));
 }

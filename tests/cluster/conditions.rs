@@ -110,22 +110,27 @@ fn a_write_with_an_id_may_be_sent_again() {
     let copy = kv(&node, "PUT", "a", id, "1");
     assert_eq!((copy.status, tag(&copy)), (200, tag(&first)), "{copy:?}");
     assert!(node.reads("a", "2"), "the copy changed nothing");
-    assert_eq!(kv(&node, "PUT", "a", id, "3").status, 200);
-    assert!(node.reads("a", "3"), "another value is another write");
-    assert_eq!(kv(&node, "DELETE", "a", id, "").status, 200);
+    let changed = kv(&node, "PUT", "a", id, "3");
+    assert!(changed.status == 422 && changed.body.contains("idempotency-key-reused"), "{changed:?}");
+    assert_eq!(kv(&node, "PUT", "a?ttl=1h", id, "1").status, 422);
+    assert_eq!(kv(&node, "PUT", "a", &format!("{id}if-match: *\r\n"), "1").status, 422);
+    assert_eq!(kv(&node, "DELETE", "a", id, "").status, 422);
+    assert!(node.reads("a", "2"), "no changed request is applied");
+    assert_eq!(kv(&node, "DELETE", "a", "idempotency-key: other\r\n", "").status, 200);
     assert_eq!(kv(&node, "PUT", "a", id, "1").status, 200);
     assert!(node.has_nothing_at("a"), "the key remembers its writes");
     assert_eq!(ask(&node, "POST", "/set", id, r#"{"key":"a","value":"1"}"#).status, 200);
     assert!(node.has_nothing_at("a"), "a copy may come by another route");
 
     // Each of these takes two tries, and its copy must repeat both.
-    for condition in ["if-none-match: \"0\"", "if-match: \"99999\", KNOWN"] {
+    for (name, condition) in [(1, "if-none-match: \"0\""), (2, "if-match: \"99999\", KNOWN")] {
         let known = tag(&kv(&node, "PUT", "b", "", "old"));
-        let headers = format!("{id}{}\r\n", condition.replace("KNOWN", &known));
+        let headers = format!("idempotency-key: {name}\r\n{}\r\n", condition.replace("KNOWN", &known));
         let first = kv(&node, "PUT", "b", &headers, "new");
         assert!(node.reads("b", "new") && node.writes("b", "newer"), "{first:?}");
         let copy = kv(&node, "PUT", "b", &headers, "new");
         assert_eq!((copy.status, tag(&copy)), (200, tag(&first)), "{copy:?}");
+        assert_eq!(kv(&node, "PUT", "b", &headers, "changed").status, 422);
         assert!(node.reads("b", "newer"), "{condition}");
     }
     let elsewhere = ask(&node, "POST", "/split", id, r#"{"key":"a"}"#);

@@ -209,6 +209,7 @@ fn optional_fields_and_errors_fit_their_schemas() {
         ("GET", "/scan?consistent=true&limit=1", "", b"", 200, "next"),
         ("POST", "/txn", "", br#"{"then":[{"op":"get","key":"raw"}]}"#, 200, "ttl"),
         ("POST", "/txn", once, unmet, 200, "[]"),
+        ("DELETE", "/kv/none", once, b"", 422, "idempotency-key-reused"),
         ("POST", "/txn", once, long.to_string().as_bytes(), 200, "vvv"),
         ("POST", "/txn", once, long.to_string().as_bytes(), 200, "results-missing"),
         ("POST", "/txn", "client-session: a 2\r\n", unmet, 200, "[]"),

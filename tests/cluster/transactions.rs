@@ -142,6 +142,8 @@ fn an_idempotency_key_belongs_to_its_user() {
     let tags = [put(&ann), put(&bob)];
     assert_ne!(tags[0], tags[1]);
     assert_eq!([put(&ann), put(&bob)], tags);
+    let head = format!("{}idempotency-key: same\r\n", bearer(&root));
+    assert_eq!(watch_http::send(&node, "PUT /kv/k", &head, "another value").answer().status, 200);
 
     // The retry of a user's write has no user on this node.
     let plan = node.kill();
@@ -169,6 +171,20 @@ fn a_copy_with_the_same_idempotency_key_changes_nothing() {
         assert_eq!(txn(&node, "idempotency-key: 9e2b\r\n", &later)["branch"], "else");
         assert!(node.reads(first, "2"));
     }
+}
+
+#[test]
+fn a_retry_with_a_changed_body_is_refused_also_on_a_busy_key() {
+    let folder = Folder::new();
+    let node = two_shards(&folder);
+    // Every other receipt is in the account's shard.
+    let pay = |order: usize, time: &str| {
+        let payment = json!({ "then": [add("account", -1), set(["b", "z"][order % 2], time)] });
+        send(&node, &format!("idempotency-key: order-{order}\r\n"), &payment).status
+    };
+    (0..60).for_each(|order| assert_eq!(pay(order, "12:00:00"), 200));
+    (0..60).for_each(|order| assert_eq!([pay(order, "12:00:05"), pay(order, "12:00:00")], [422, 200], "{order}"));
+    assert!(node.reads("account", "-60") && node.reads("b", "12:00:00") && node.reads("z", "12:00:00"));
 }
 
 #[test]

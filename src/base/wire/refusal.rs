@@ -49,6 +49,9 @@ pub enum RefusalCause {
     DiskFull,
     /// The shard may have executed this number of a client session before.
     StaleNumber(StaleNumber),
+    /// The key remembers another request with this `Idempotency-Key`. Since
+    /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
+    ReusedName,
 }
 
 /// A shard has refused a number of a session, because it may have executed that number before.
@@ -125,6 +128,10 @@ impl fmt::Display for Refusal {
             DiskFull => write!(f, "disk full: {why}"),
             Unavailable => write!(f, "not available: {why}"),
             Invalid | StaleNumber(_) | KeyIsBusy(_) | Lost => f.write_str(why),
+            ReusedName => f.write_str(
+                "this Idempotency-Key was used for a different request within the last ten minutes. Retry with the \
+                 original request, or use a new Idempotency-Key for a new write",
+            ),
             Locked => f.write_str("a transaction has locked the key"),
             Panicked => write!(f, "the read panicked; this is a bug, please report it: {why}"),
         }

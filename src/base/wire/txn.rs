@@ -161,6 +161,9 @@ impl TxnOp {
     pub fn since(&self) -> ClusterVersion {
         match self {
             // A transaction decides and settles only with an id that it has locked its keys with.
+            TxnOp::Run(_, Some(id)) | TxnOp::Lock(Take { write_id: Some((_, id)), .. }) if id.has_name() => {
+                ClusterVersion::SAFE_DEFAULTS
+            }
             TxnOp::Run(_, Some(id)) | TxnOp::Lock(Take { write_id: Some((_, id)), .. }) if id.may_spill() => {
                 ClusterVersion::ID_BUCKETS
             }

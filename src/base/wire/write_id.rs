@@ -25,9 +25,11 @@ pub struct WriteId {
     pub(crate) keeps_results: bool,
     /// See [`Self::spilling`].
     pub(crate) may_spill: bool,
+    /// A hash of the `Idempotency-Key` alone, see [`Self::with_name`].
+    pub(crate) name: Option<[u8; 8]>,
 }
 
-crate::tagged_fields!(WriteId { untagged: [hash, scope, keeps_results, may_spill] });
+crate::tagged_fields!(WriteId { untagged: [hash, scope, keeps_results, may_spill], 2 => name });
 
 /// Whose retries an id recognises.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,7 +71,6 @@ impl WriteId {
     pub const BUCKET_BYTES: usize = BUCKET_INFIX.len() + BUCKET_DIGITS;
 
     #[inline]
-    #[allow(clippy::needless_update, reason = "it fills the fields that an id gains later")]
     pub(crate) fn plain(hash: [u8; 16], scope: Scope) -> WriteId {
         WriteId { hash, scope, ..WriteId::blank() }
     }
@@ -91,7 +92,32 @@ impl WriteId {
     /// Whether two ids with an `Idempotency-Key` are tries of one write. A try has no user if its node asks for no
     /// tokens, or has not heard of the first user or of the cluster's version yet. It then counts as any user's.
     pub fn is_same_write(self, other: WriteId) -> bool {
-        self.hash == other.hash && self.user_of_key().zip(other.user_of_key()).is_none_or(|(own, other)| own == other)
+        self.hash == other.hash && self.may_share_user(other)
+    }
+
+    /// Whether two ids belong to different requests with the same `Idempotency-Key`.
+    pub fn conflicts_with(self, other: WriteId) -> bool {
+        self.has_name() && self.name == other.name && self.hash != other.hash && self.may_share_user(other)
+    }
+
+    fn may_share_user(self, other: WriteId) -> bool {
+        self.user_of_key().zip(other.user_of_key()).is_none_or(|(own, other)| own == other)
+    }
+
+    /// Adds the `Idempotency-Key` that this id was made from, so that a shard can refuse another request with that
+    /// key. Needs [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
+    pub fn with_name(self, name: &[u8]) -> WriteId {
+        WriteId { name: Some(xxh3_64(name).to_be_bytes()), ..self }
+    }
+
+    /// This id as earlier cluster versions have it.
+    pub fn without_name(self) -> WriteId {
+        WriteId { name: None, ..self }
+    }
+
+    /// Whether it was made [with a name](Self::with_name).
+    pub fn has_name(self) -> bool {
+        self.name.is_some()
     }
 
     /// The id of `request` at its place in a session, which the shard remembers.
@@ -123,9 +149,11 @@ impl WriteId {
         self.may_spill
     }
 
-    /// The private key whose row remembers this write of `key`, if `key` is too busy for that. All tries have the same.
+    /// The private key whose row remembers this write of `key`, if `key` is too busy for that. The name chooses it,
+    /// so that a changed request meets the first one. Without a name the hash of the request chooses it.
     pub fn bucket(self, key: &[u8]) -> Bytes {
-        let number = u16::from_be_bytes([self.hash[0], self.hash[1]]) >> 4;
+        let hash = self.name.as_ref().map_or(&self.hash[..], |name| name);
+        let number = u16::from_be_bytes([hash[0], hash[1]]) >> 4;
         [key, BUCKET_INFIX, format!("{number:03x}").as_bytes()].concat().into()
     }
 

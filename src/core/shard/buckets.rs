@@ -1,6 +1,7 @@
 //! The places of a key's `Idempotency-Key`s. Its row remembers the first few. A busy key spills the others into 4,096
-//! *buckets*: private rows just after its own, chosen by the id's hash. So a write reads and writes two short rows,
-//! however many ids there are, and splits, merges, snapshots and expiry treat buckets as any row.
+//! *buckets*: private rows just after its own, chosen by the id's name, or by its hash before cluster version 18. So a
+//! write reads and writes two short rows, however many ids there are, and splits, merges, snapshots and expiry treat
+//! buckets as any row.
 //!
 //! Invariant: while a bucket remembers a write, the row of its key has a mark. So a try finds an earlier one also
 //! without the leave to spill, and a key that a boundary has parted from its buckets refuses what it cannot look up
@@ -8,7 +9,11 @@
 
 use bytes::Bytes;
 
-use super::{KvMachine, Reply, Row, Sums, kv::Stored, writes::RecentWrites};
+use super::{
+    KvMachine, Reply, Row, Sums,
+    kv::Stored,
+    writes::{RecentWrites, SpilledBy},
+};
 use crate::{
     engine::{Batch, EngineError},
     probe::probe,
@@ -19,6 +24,9 @@ use crate::{
 
 /// A row with so many ids spills further ones. Each write of the key copies them.
 const ROW_IDS: Threshold<usize> = threshold!("row-write-ids", 16);
+
+/// The wait of a write without a name, at a key whose buckets can only be searched by name.
+const NAME_WAIT_MILLIS: u64 = 1000;
 
 /// A bucket that a command has read.
 pub(super) struct Bucket {
@@ -37,7 +45,7 @@ impl Bucket {
 
 impl KvMachine {
     /// The id and the result of an earlier try of the write `id` of `key`, whose row has `writes`. It is refused if
-    /// there may be such a try, or if it could not be remembered.
+    /// there may be such a try, if another request has used its name, or if it could not be remembered.
     pub(super) fn find_write(
         &mut self,
         key: &[u8],
@@ -49,23 +57,41 @@ impl KvMachine {
         if let Some(found) = writes.find(id, time) {
             return Ok(Ok(Some(found)));
         }
-        let (spilled_for, spills) = (writes.spilled_for(time), self.spills(id, writes));
-        let bucket = if spilled_for.is_some() || spills { self.bucket(key, id, batch)? } else { None };
-        if let Some(found) = bucket.as_ref().and_then(|bucket| bucket.row.writes.find(id, time)) {
-            probe!(Retries, "a retry finds its first try in a bucket");
-            return Ok(Ok(Some(found)));
-        }
-        let in_row = writes.wait_for_room(time);
-        let wait = match bucket {
-            None if spilled_for.is_some() => {
-                probe!(Retries, "a boundary has parted a key from a bucket");
-                spilled_for
+        let mut has_conflict = writes.has_conflict(id, time);
+        let mut wait = writes.wait_for_room(time);
+        let mut wait_for_lookup = None;
+        let own = SpilledBy::of(id);
+        // An earlier try may have come without its name, before the upgrade.
+        for (by, form) in [(SpilledBy::Name, id), (SpilledBy::Hash, id.without_name())] {
+            let spilled_for = writes.spilled_for(by, time);
+            let spills = by == own && self.spills(id, writes);
+            if spilled_for.is_none() && !spills {
+                continue;
             }
-            // `None`, for room at once, is the least.
-            Some(bucket) if spills => in_row.min(bucket.wait_for_room(time)),
-            _ => in_row,
-        };
-        Ok(wait.map_or(Ok(None), |millis| Err(busy(millis))))
+            if SpilledBy::of(form) != by {
+                // The node that sent this try has not heard of the upgrade yet, and will soon send names too.
+                wait_for_lookup = Some(NAME_WAIT_MILLIS);
+                continue;
+            }
+            let Some(bucket) = self.bucket(key, form, batch)? else {
+                probe!(Retries, spilled_for.is_some(), "a boundary has parted a key from a bucket");
+                wait_for_lookup = wait_for_lookup.max(spilled_for);
+                continue;
+            };
+            if let Some(found) = bucket.row.writes.find(id, time) {
+                probe!(Retries, "a retry finds its first try in a bucket");
+                return Ok(Ok(Some(found)));
+            }
+            has_conflict |= bucket.row.writes.has_conflict(id, time);
+            if spills {
+                // `None`, for room at once, is the least.
+                wait = wait.min(bucket.wait_for_room(time));
+            }
+        }
+        if has_conflict {
+            return Ok(Err(Reply::ReusedName));
+        }
+        Ok(wait_for_lookup.or(wait).map_or(Ok(None), |millis| Err(busy(millis))))
     }
 
     /// The bucket that is to remember the new write `id` of `key`; `None` if the row, which has `writes`, is to.
@@ -108,7 +134,7 @@ pub(super) fn remember(writes: &mut RecentWrites, bucket: Option<&mut Bucket>, i
     let Some(Bucket { row, .. }) = bucket else { return writes.add(id, judged, time) };
     row.writes.forget(time);
     row.writes.add(id, judged, time);
-    writes.mark_spill(time);
+    writes.mark_spill(id, judged, time);
 }
 
 fn busy(millis: u64) -> Reply {
@@ -153,6 +179,48 @@ mod tests {
                 other => panic!("{other:?}"),
             }
         }
+    }
+
+    impl Rig {
+        /// As [`Rig::write`], through a node that knows cluster version 18. `None` if the name is refused as reused.
+        fn write_named(&mut self, number: u64, value: &'static str) -> Option<u64> {
+            let put = Write { detail: WriteDetail::Version, ..Write::plain("k".into(), Edit::Put(value.into())) };
+            let mut write = put.with_idempotency_key(&number.to_be_bytes());
+            write.id = write.id.map(|id| id.spilling(true));
+            match self.machine.write(write, Proposal::plain(Epoch::FIRST.version), &mut self.batch).unwrap() {
+                Reply::Written(written, ..) => written.judged.version,
+                Reply::ReusedName => None,
+                other => panic!("{other:?}"),
+            }
+        }
+    }
+
+    #[test]
+    fn a_busy_key_refuses_a_changed_request_for_ten_minutes() {
+        let mut rig = Rig::with(0, true);
+        (0..1000).for_each(|number| assert_eq!(rig.write_named(number, "v"), Some(number + 1)));
+        for number in 0..1000 {
+            rig.machine.bytes_read = 0;
+            assert_eq!(rig.write_named(number, "changed"), None);
+            assert!(rig.machine.bytes_read < 2000, "{} bytes", rig.machine.bytes_read);
+            assert_eq!(rig.write_named(number, "v"), Some(number + 1));
+        }
+        rig.machine.time += 600_001;
+        assert_eq!(rig.write_named(500, "changed"), Some(1001));
+    }
+
+    #[test]
+    fn no_retry_is_applied_twice_across_the_upgrade_to_names() {
+        let mut rig = Rig::with(100, true);
+        (0..200).for_each(|number| assert_eq!(rig.write_named(number, "v"), Some(number + 1)));
+        (0..200).for_each(|number| assert_eq!(rig.write_named(number, "v"), Some(number + 1)));
+        // These come through a node that has not heard of the upgrade.
+        (0..100).for_each(|number| assert_eq!(rig.write(number, true), Ok(number + 1)));
+        for number in 100..200 {
+            let retried = rig.write(number, true);
+            assert!(retried == Ok(number + 1) || retried == Err(BusyKey { seconds: 1 }), "{retried:?}");
+        }
+        assert_eq!(rig.machine.revision, 200);
     }
 
     #[test]

@@ -24,6 +24,31 @@ struct Entry {
     until: u64,
 }
 
+/// What has chosen the [bucket](WriteId::bucket) of a spilled id.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SpilledBy {
+    Hash,
+    Name,
+}
+
+impl SpilledBy {
+    pub fn of(id: WriteId) -> SpilledBy {
+        if id.has_name() { SpilledBy::Name } else { SpilledBy::Hash }
+    }
+}
+
+impl Entry {
+    /// The kind of buckets that this entry marks as used. For those that names choose, the mark is a copy of the last
+    /// id that has spilled. No other stored id keeps its leave to spill.
+    fn mark(&self) -> Option<SpilledBy> {
+        match self.write {
+            RecentWrite::Spill => Some(SpilledBy::Hash),
+            RecentWrite::Id(id, _) if id.has_name() && id.may_spill() => Some(SpilledBy::Name),
+            RecentWrite::Id(..) => None,
+        }
+    }
+}
+
 impl RecentWrites {
     /// Whether there are none.
     pub fn is_empty(&self) -> bool {
@@ -55,6 +80,12 @@ impl RecentWrites {
         })
     }
 
+    /// Whether a different request with the `Idempotency-Key` of `id` is remembered at `time`.
+    pub fn has_conflict(&self, id: WriteId, time: u64) -> bool {
+        planted!(AcceptChangedRetry, return false);
+        self.remembered(time).any(|entry| matches!(entry.write, RecentWrite::Id(known, _) if known.conflicts_with(id)))
+    }
+
     /// The number of those that are remembered at `time`.
     pub fn count(&self, time: u64) -> usize {
         self.remembered(time).count()
@@ -65,20 +96,26 @@ impl RecentWrites {
         self.remembered(time).nth_back(WRITES_MAX - 1).map(|write| write.until - time + 1)
     }
 
-    /// The milliseconds for which the key's buckets may still remember writes; `None` if they have none at `time`.
-    pub fn spilled_for(&self, time: u64) -> Option<u64> {
-        self.remembered(time).rfind(|entry| entry.write == RecentWrite::Spill).map(|mark| mark.until - time + 1)
+    /// The milliseconds for which the key's buckets may still remember writes of this kind; `None` if they have none at
+    /// `time`.
+    pub(super) fn spilled_for(&self, by: SpilledBy, time: u64) -> Option<u64> {
+        self.remembered(time).rfind(|entry| entry.mark() == Some(by)).map(|mark| mark.until - time + 1)
     }
 
     /// Whether the key may have buckets.
     pub fn has_spilled(&self) -> bool {
-        self.0.iter().any(|entry| entry.write == RecentWrite::Spill)
+        self.0.iter().any(|entry| entry.mark().is_some())
     }
 
-    /// Notes that one of the key's buckets has got a write at `time`.
-    pub fn mark_spill(&mut self, time: u64) {
-        self.0.retain(|entry| entry.write != RecentWrite::Spill);
-        self.push(RecentWrite::Spill, time);
+    /// Notes that one of the key's buckets has got this write at `time`.
+    pub fn mark_spill(&mut self, id: WriteId, judged: Judged, time: u64) {
+        let by = SpilledBy::of(id);
+        self.0.retain(|entry| entry.mark() != Some(by));
+        let mark = match by {
+            SpilledBy::Hash => RecentWrite::Spill,
+            SpilledBy::Name => RecentWrite::Id(id.spilling(true), judged),
+        };
+        self.push(mark, time);
     }
 
     fn remembered(&self, time: u64) -> impl DoubleEndedIterator<Item = &Entry> {

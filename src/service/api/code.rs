@@ -15,6 +15,7 @@ pub enum ErrorCode {
     ConditionFailed,
     SlowClient,
     StaleNumber,
+    IdempotencyKeyReused,
     Unauthenticated,
     Denied,
     Starting,

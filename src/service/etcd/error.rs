@@ -10,7 +10,7 @@ pub(super) fn layer_error(error: Error) -> layer::Error {
     }
     match error.cause() {
         // The layer makes its own requests, so its client has done nothing wrong. A retry would be in vain all the same.
-        Cause::Invalid | Cause::StaleNumber { .. } | Cause::Unauthenticated | Cause::Denied => {
+        Cause::Invalid | Cause::StaleNumber { .. } | Cause::ReusedName | Cause::Unauthenticated | Cause::Denied => {
             layer::Error::refused(Code::FAILED_PRECONDITION, error)
         }
         Cause::DiskFull { .. } => layer::Cause::NoSpace.into(),

@@ -342,7 +342,10 @@ impl<E: Env> Front<E> {
     pub(super) fn own_id(&self, id: WriteId, key_bytes: usize) -> WriteId {
         // A page of a scan may end at a bucket, whose key then comes back in a request.
         let fits = key_bytes + WriteId::BUCKET_BYTES <= self.limits.key_bytes_max;
-        let id = id.spilling(fits && self.router.knows(ClusterVersion::ID_BUCKETS));
+        let mut id = id.spilling(fits && self.router.knows(ClusterVersion::ID_BUCKETS));
+        if id.has_name() && !self.router.knows(ClusterVersion::SAFE_DEFAULTS) {
+            id = id.without_name();
+        }
         match &self.caller {
             Caller::User(user) if id.is_kept_in_row() && self.router.knows(ClusterVersion::USER_WRITE_IDS) => {
                 id.of_user(&user.name)

@@ -58,6 +58,7 @@ impl ApiError {
         let (status, code) = match error.cause() {
             Cause::Invalid => (StatusCode::BAD_REQUEST, ErrorCode::Invalid),
             Cause::StaleNumber { .. } => (StatusCode::CONFLICT, ErrorCode::StaleNumber),
+            Cause::ReusedName => (StatusCode::UNPROCESSABLE_ENTITY, ErrorCode::IdempotencyKeyReused),
             Cause::Unauthenticated => (StatusCode::UNAUTHORIZED, ErrorCode::Unauthenticated),
             Cause::Denied => (StatusCode::FORBIDDEN, ErrorCode::Denied),
             Cause::Starting => (LATER, ErrorCode::Starting),

@@ -40,7 +40,7 @@ pub(super) async fn txn<E: Env>(front: &Front<E>, head: &Parts, body: Body) -> R
     let (then, otherwise) = (Kinds::of(then), Kinds::of(otherwise));
     let id = match session {
         Some(session) => Some(WriteId::in_session(session.sequence(front.caller(), front.env.unix_time())?, &program)),
-        None => name.map(|name| program.id(name.as_bytes())),
+        None => name.map(|name| program.id(name.as_bytes()).with_name(name.as_bytes())),
     };
     let ran = front.transact(program, id).await?;
     let kinds = if ran.is_then { then } else { otherwise };

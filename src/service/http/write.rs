@@ -104,7 +104,7 @@ impl Write {
         let write = wire::Write { when, ttl: self.ttl, detail: WriteDetail::Version, ..plain };
         match &self.name {
             // No header has a zero byte, so the name of a later try is not that of another request.
-            Some(name) => write.once(&[name.as_bytes(), &vec![0; tries.into()]].concat()),
+            Some(name) => write.with_idempotency_key(&[name.as_bytes(), &vec![0; tries.into()]].concat()),
             None => write,
         }
     }

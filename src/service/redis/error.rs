@@ -9,7 +9,7 @@ pub(super) fn reply(error: &Error, is_alone: bool) -> Reply {
         return Reply::Error(format!("UNKNOWN the command may have happened: {error}"));
     }
     Reply::Error(match error.cause() {
-        Cause::Invalid | Cause::StaleNumber { .. } => format!("ERR {error}"),
+        Cause::Invalid | Cause::StaleNumber { .. } | Cause::ReusedName => format!("ERR {error}"),
         Cause::Unauthenticated => format!("NOAUTH Authentication required: {error}"),
         Cause::Denied => format!("NOPERM {error}"),
         Cause::Starting

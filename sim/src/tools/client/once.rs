@@ -1,6 +1,6 @@
 //! Writes with an id. Copies of one arrive at several nodes, and change nothing after the first that did.
 
-use matrixkv::types::ClusterVersion;
+use matrixkv::{http::kv, types::ClusterVersion};
 
 use super::{Ask, BACK_OFF, Client, Observed};
 use crate::{check::Invariant, cluster::Cluster};
@@ -12,7 +12,7 @@ const COPIES_MAX: usize = 4;
 /// catch up once such a session has expired.
 const FIRST_NUMBER: u64 = 4_000_000_000_000_000;
 
-/// Writes, and sends another copy some time later. The history has one write, which ends before that copy is sent.
+/// Writes, and sends another copy, or a changed one, some time later. The history has one write, which ends before that copy is sent.
 /// Gives the outcome, and the write with its id.
 pub async fn set(client: &mut Client<impl Cluster>, node: usize, ask: Ask) -> (Observed, Option<Ask>) {
     if client.cluster.may_ignore_write_ids() {
@@ -31,7 +31,12 @@ pub async fn set(client: &mut Client<impl Cluster>, node: usize, ask: Ask) -> (O
     let recoveries = client.cluster.record().observer.model().shards.recovered();
     let other = (node + 1) % client.cluster.knobs().nodes;
     client.cluster.sleep(BACK_OFF.1).await;
-    client.exchange(other, &ask).await;
+    let is_changed = number.is_none() && client.cluster.now().as_micros().is_multiple_of(3);
+    if is_changed && client.cluster.knobs().all_know(ClusterVersion::SAFE_DEFAULTS) {
+        demand_refusal_of_change(client, other, &ask).await;
+    } else {
+        client.exchange(other, &ask).await;
+    }
     if acknowledged.is_some() {
         let (late, _) = client.exchange(other, &Ask { id: acknowledged, ..ask.clone() }).await;
         // A recovery in these moments may have lost the write that acknowledged the number.
@@ -43,6 +48,25 @@ pub async fn set(client: &mut Client<impl Cluster>, node: usize, ask: Ask) -> (O
         }
     }
     (answered, Some(ask))
+}
+
+/// Sends a changed copy of a write that is done and has an `Idempotency-Key`. The change is a condition that never holds,
+/// so the history needs no entry for it.
+async fn demand_refusal_of_change(client: &mut Client<impl Cluster>, node: usize, ask: &Ask) {
+    let name = ask.id.as_deref().expect("the write has an id");
+    let headers = [("idempotency-key", name), ("if-match", "\"0\"")];
+    let body = ask.value.as_deref().unwrap_or_default().as_bytes();
+    let answer = client.request(node, "PUT", &kv::path(ask.key.as_bytes()), &headers, body).await;
+    match answer.and_then(Result::ok).map(|answer| answer.status().as_u16()) {
+        Some(422) => client.cluster.record().count("changed retries refused", 1),
+        // A recovery or a jump of a clock may have made the key forget the write. Then the name belongs to the changed
+        // request now, and the original is refused.
+        Some(412) if matches!(client.exchange(node, ask).await.0, Observed::Done(_)) => {
+            let why = format!("node{node} executes two different requests with the Idempotency-Key {name}");
+            client.cluster.record().violation(Invariant::Keys, client.cluster.now(), why);
+        }
+        _ => {}
+    }
 }
 
 /// The number of the next write in the client's session; `None` for the half that get an `Idempotency-Key`.

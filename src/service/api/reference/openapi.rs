@@ -6,7 +6,7 @@ use serde_json::{Map, Value, json};
 use crate::api::{keys::Written, users::Role};
 
 /// The errors that routes share: the status, the name of the response, and its meaning.
-const ERRORS: [(u16, &str, &str); 9] = [
+const ERRORS: [(u16, &str, &str); 10] = [
     (400, "Invalid", "The request is wrong, and did not happen. `error` says what would be valid."),
     (401, "Unauthenticated", "The request needs the token of a user, and did not happen."),
     (403, "Denied", "The user may not do that, and the request did not happen."),
@@ -14,6 +14,7 @@ const ERRORS: [(u16, &str, &str); 9] = [
     (409, "StaleNumber", "The number of the session is too low. `next-number` is the next valid one."),
     (412, "Unmet", "The condition does not hold, and nothing was changed."),
     (413, "TooLarge", "The body or the value is too large, and the request did not happen."),
+    (422, "Reused", "A different request has used the `Idempotency-Key`, and this one did not happen."),
     (503, "NotNow", "The request did not happen, and may be sent again."),
     (504, "Unknown", "The write may have happened."),
 ];

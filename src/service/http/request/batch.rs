@@ -83,7 +83,7 @@ impl Reader<'_> {
             (Some(Text(session)), _) => {
                 write.in_session(ClientSession::parse(&session)?.sequence(self.caller, self.unix_time)?)
             }
-            (None, Some(Text(name))) => write.once(name.as_bytes()),
+            (None, Some(Text(name))) => write.with_idempotency_key(name.as_bytes()),
             (None, None) => write,
         }))
     }
