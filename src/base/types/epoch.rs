@@ -33,7 +33,14 @@ impl Epoch {
         Epoch { conf_ver: ahead(self.conf_ver), version: ahead(self.version) }
     }
 
-    /// How often the shard has lost its majority for good.
+    /// This epoch, advanced as if the shard had been through at least so many `losses`.
+    pub fn with_losses_at_least(self, losses: u64) -> Epoch {
+        let least = losses << LOSS_BITS;
+        Epoch { conf_ver: self.conf_ver.max(least), version: self.version.max(least) }
+    }
+
+    /// How often the shard has lost its majority for good. In a cluster that was restored from a backup, the count goes
+    /// on from [`crate::config::ClusterSettings::first_generation`].
     pub fn losses(self) -> u64 {
         self.conf_ver >> LOSS_BITS
     }

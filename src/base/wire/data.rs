@@ -139,7 +139,9 @@ impl Op {
     pub fn may_repeat(&self) -> bool {
         match self {
             Op::Txn(op) => !matches!(**op, TxnOp::Run(_, None) | TxnOp::RunSteps(_) | TxnOp::Commit(..)),
-            Op::Range(op) => matches!(**op, RangeOp::List { .. } | RangeOp::Absorb { .. }),
+            Op::Range(op) => {
+                matches!(**op, RangeOp::List { .. } | RangeOp::Absorb { .. } | RangeOp::RaiseGeneration { .. })
+            }
             _ => self.is_read() || matches!(self, Op::Write(Write { id: Some(_), .. })),
         }
     }

@@ -130,6 +130,12 @@ impl Write {
         Write { id: Some(WriteId::named(hash.to_be_bytes())), ..self }
     }
 
+    /// As [`Self::once`], and the key refuses another change under the same name.
+    pub fn with_idempotency_key(self, name: &[u8]) -> Write {
+        let write = self.once(name);
+        Write { id: write.id.map(|id| id.with_name(name)), ..write }
+    }
+
     /// As [`Self::once`], for a write at this place in a client session.
     pub fn in_session(self, sequence: Sequence) -> Write {
         let id = WriteId::in_session(sequence, &(&self.key, self.when, self.change_with_id(), self.ttl));
@@ -171,6 +177,7 @@ impl Op {
     #[inline]
     pub fn since(&self) -> ClusterVersion {
         match OpForm::of(self) {
+            OpForm::Once(Once(.., id)) if id.has_name() => ClusterVersion::SAFE_DEFAULTS,
             OpForm::Once(Once(.., id)) if id.may_spill() => ClusterVersion::ID_BUCKETS,
             OpForm::Once(Once(.., id)) if id.user_of_key().is_some() => ClusterVersion::USER_WRITE_IDS,
             OpForm::Once(Once(.., id)) if id.sequence().is_some() => ClusterVersion::SESSIONS,
@@ -184,6 +191,9 @@ impl Op {
             OpForm::Update(Update(_, _, edit, ..)) => edit.since().max(ClusterVersion::TTLS),
             OpForm::Once(_) => ClusterVersion::WRITE_IDS,
             OpForm::ExportTimed(..) => ClusterVersion::REPORTS,
+            OpForm::Range(op) if matches!(**op.as_ref(), RangeOp::RaiseGeneration { .. }) => {
+                ClusterVersion::SAFE_DEFAULTS
+            }
             OpForm::Range(_) => ClusterVersion::RANGES,
             OpForm::ScanKeys(..) | OpForm::Count(..) | OpForm::Presplit(_) => ClusterVersion::BULK,
             OpForm::Size(..) => ClusterVersion::ETCD_FIGURES,

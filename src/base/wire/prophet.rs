@@ -179,6 +179,8 @@ pub enum ProphetRequest {
     NotePoint(u64),
     /// The time of the last point of a continuous backup.
     LastPoint,
+    /// Raises [`ClusterSettings::first_generation`]. Since [`ClusterVersion::SAFE_DEFAULTS`].
+    RaiseGeneration(u64),
 }
 
 impl ProphetRequest {

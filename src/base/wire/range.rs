@@ -33,6 +33,14 @@ pub enum RangeOp {
         /// Whether it only asks if the merge is confirmed, and has no rows.
         only_asks: bool,
     },
+    /// Makes all later versions of a shard belong to this generation or a later one. The answer names the next shard.
+    /// Since [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
+    RaiseGeneration {
+        /// A key of the shard.
+        key: Bytes,
+        /// See [`crate::config::ClusterSettings::first_generation`].
+        generation: u64,
+    },
 }
 
 /// A shard that takes no more writes, with all that its left neighbour needs of it.
@@ -55,11 +63,14 @@ impl Frozen {
 }
 
 impl RangeOp {
+    /// The highest generation of a restore. Above it remains as much room for recoveries before versions need 64 bits.
+    pub const GENERATION_MAX: u64 = 1 << 18;
+
     /// The key that decides its shard.
     pub fn key(&self) -> &[u8] {
         match self {
             RangeOp::List { range, .. } | RangeOp::Delete(range) => &range.start,
-            RangeOp::Merge(key) | RangeOp::Absorb { via: key, .. } => key,
+            RangeOp::Merge(key) | RangeOp::Absorb { via: key, .. } | RangeOp::RaiseGeneration { key, .. } => key,
         }
     }
 
@@ -69,6 +80,7 @@ impl RangeOp {
             RangeOp::List { .. } => "list",
             RangeOp::Delete(_) => "delete_range",
             RangeOp::Merge(_) | RangeOp::Absorb { .. } => "merge",
+            RangeOp::RaiseGeneration { .. } => "raise_generation",
         }
     }
 
@@ -76,7 +88,7 @@ impl RangeOp {
     pub fn bytes(&self) -> usize {
         match self {
             RangeOp::List { range, .. } | RangeOp::Delete(range) => range.start.len() + range.end.len(),
-            RangeOp::Merge(key) => key.len(),
+            RangeOp::Merge(key) | RangeOp::RaiseGeneration { key, .. } => key.len(),
             RangeOp::Absorb { via, right, .. } => via.len() + right.bytes(),
         }
     }

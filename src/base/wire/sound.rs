@@ -136,6 +136,7 @@ fn operation(op: &Op) -> bool {
         Op::Range(op) => match &**op {
             RangeOp::List { range: own, .. } | RangeOp::Delete(own) => range(own),
             RangeOp::Merge(_) | RangeOp::Absorb { .. } => true,
+            RangeOp::RaiseGeneration { generation, .. } => *generation <= RangeOp::GENERATION_MAX,
         },
         _ => true,
     }

@@ -97,6 +97,13 @@ pub enum Command {
         /// The version of the shard's epoch after that merge.
         epoch_version: u64,
     },
+    /// Give later writes versions of this generation or a later one.
+    RaiseGeneration {
+        /// The version of the shard's epoch at the proposal.
+        epoch_version: u64,
+        /// The high bits of a version.
+        generation: u64,
+    },
 }
 
 /// The facts that a leader adds to a write, so that all replicas apply it alike.
@@ -137,6 +144,8 @@ pub enum Reply {
     KeyIsBusy(BusyKey),
     /// Nothing changed, because the session may have used this number before.
     StaleNumber(StaleNumber),
+    /// Nothing changed, because the key remembers another request with this `Idempotency-Key`.
+    ReusedName,
     /// Nothing changed, because this key is locked by this transaction.
     Locked(Bytes, LockOwner),
     /// The result of a step of a transaction.
@@ -150,7 +159,7 @@ pub enum Reply {
         /// Whether that is the end of the shard.
         is_at_boundary: bool,
     },
-    /// The answer to an `Absorb`.
+    /// The answer to an `Absorb` or a `RaiseGeneration`.
     Range(RangeAnswer),
     /// Nothing changed for this reason, which passes.
     Later(String),

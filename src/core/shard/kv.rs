@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
-    Content, Head, Row, Sums,
+    Content, Head, Reply, Row, Sums,
     commits::Commits,
     removals::Removals,
     replays::{ReplayTable, Replays},
@@ -20,12 +20,13 @@ use crate::{
     tagged::Tagged,
     threshold::{Threshold, threshold},
     types::{Cause, KeyRange, Peer, RowChange, RowState, Shard, ShardId},
-    wire::{Changed, Happened},
+    wire::{Changed, Happened, RangeAnswer},
 };
 
-/// After a recovery from a lost majority, versions go on at the number of losses, shifted by this. That is above all
-/// earlier ones, because no shard makes 2^44 writes between two losses.
-const LOSS_BIT: u32 = 44;
+/// The bits of a version from this one on are its *generation*. After a recovery from a lost majority, the generation is
+/// the number of losses. That is above all earlier versions, because no shard makes 2^44 writes between two losses. A
+/// restore from a backup raises the generation too.
+const GENERATION_BIT: u32 = 44;
 
 /// The revision and the time of a cluster's first shards are multiples of this. Years of use cannot be simulated, so
 /// some seeds begin with high revisions, and with clocks that lie far apart.
@@ -168,13 +169,24 @@ impl KvMachine {
     /// A shard whose rows add up to `sums`, where no write is known.
     pub fn new(shard: Shard, sums: Sums) -> KvMachine {
         // Writes may be lost, but none of their versions comes again.
-        let revision = shard.epoch.losses() << LOSS_BIT;
+        let revision = shard.epoch.losses() << GENERATION_BIT;
         KvMachine { shard, sums, revision, ..KvMachine::blank() }.opened()
     }
 
     /// This machine, which has seen none of the commands that made it.
     pub(super) fn opened(self) -> KvMachine {
         KvMachine { removals: Removals::since(self.revision), commits: Commits::since(self.revision), ..self }
+    }
+
+    /// Applies [`super::Command::RaiseGeneration`].
+    pub(super) fn raise_generation(&mut self, epoch_version: u64, generation: u64) -> Reply {
+        if epoch_version != self.shard.epoch.version || self.is_frozen() {
+            return Reply::StaleEpoch(self.shard.clone());
+        }
+        planted!(RestoreRepeatsVersions, let generation = 0);
+        self.revision = self.revision.max(generation << GENERATION_BIT);
+        let end = &self.shard.range.end;
+        Reply::Range(if end.is_empty() { RangeAnswer::Done } else { RangeAnswer::Next(end.clone().into()) })
     }
 
     /// `key` was not removed after this revision.

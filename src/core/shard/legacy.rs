@@ -35,6 +35,7 @@ enum Logged<'a> {
     Freeze { epoch_version: u64, sums: Sums },
     Confirm { epoch_version: u64 },
     Pin { epoch_version: u64 },
+    RaiseGeneration { epoch_version: u64, generation: u64 },
 }
 
 /// Whether these are the bytes of an `Absorb`. Each entry is looked at, so this decodes nothing.
@@ -68,6 +69,9 @@ impl Logged<'_> {
             }
             Command::Sweep => Logged::Sweep,
             Command::Pin { epoch_version } => Logged::Pin { epoch_version },
+            Command::RaiseGeneration { epoch_version, generation } => {
+                Logged::RaiseGeneration { epoch_version, generation }
+            }
             Command::Freeze { epoch_version, sums } => Logged::Freeze { epoch_version, sums },
             Command::Absorb { ref right, time } => Logged::Absorb { right: Borrowed(right), time },
             Command::Confirm { epoch_version } => Logged::Confirm { epoch_version },
@@ -113,6 +117,9 @@ impl Logged<'_> {
             }
             Logged::Sweep => Command::Sweep,
             Logged::Pin { epoch_version } => Command::Pin { epoch_version },
+            Logged::RaiseGeneration { epoch_version, generation } => {
+                Command::RaiseGeneration { epoch_version, generation }
+            }
             Logged::Freeze { epoch_version, sums } => Command::Freeze { epoch_version, sums },
             Logged::Absorb { right, time } => Command::Absorb { right: right.into_owned(), time },
             Logged::Confirm { epoch_version } => Command::Confirm { epoch_version },

@@ -40,6 +40,9 @@ impl Machine for KvMachine {
             }
             Command::DeleteRange { epoch_version, range } => self.delete_range(epoch_version, &range, batch),
             Command::Pin { epoch_version } => Ok(self.pin(epoch_version)),
+            Command::RaiseGeneration { epoch_version, generation } => {
+                Ok(self.raise_generation(epoch_version, generation))
+            }
             Command::Sweep => self.sweep(batch),
             Command::Freeze { epoch_version, sums } => Ok(self.freeze(epoch_version, sums)),
             Command::Absorb { right, time } => self.absorb(*right, time, batch),

@@ -123,7 +123,8 @@ impl Store {
     /// Refuses a write for which there may be no space.
     pub(super) fn check_disk_space(&self, op: &Op, shard: &Shard) -> Result<(), Refusal> {
         let is_harmless = matches!(op, Op::Txn(txn) if !txn.may_grow() && !op.is_read());
-        let is_harmless = is_harmless || matches!(op, Op::Range(op) if matches!(**op, RangeOp::Absorb { .. }));
+        let is_harmless = is_harmless
+            || matches!(op, Op::Range(op) if matches!(**op, RangeOp::Absorb { .. } | RangeOp::RaiseGeneration { .. }));
         let leaves_row = match op {
             Op::Write(write) => write.id.is_some_and(|id| id.is_kept_in_row()),
             _ => op.may_repeat(),

@@ -10,12 +10,16 @@ use crate::{
     coordinator::cut::CutRevisions,
     env::{Env, within},
     error::{Cause, Error},
-    types::{ClusterVersion, KeyRange, Order, User},
-    wire::{ChangedKeys, CutId, Exported, HeldView, ProphetRequest},
+    types::{ClusterVersion, KeyRange, Order, Role, User},
+    wire::{ChangedKeys, CutId, Exported, HeldView, ProphetRequest, RangeOp},
 };
 
 /// The time for Prophet's answers, after which a node exports the users and settings that it heard last.
 const PROPHET_PATIENCE: Duration = Duration::from_secs(3);
+
+/// A restored cluster begins so many generations after its backup. The backup's cluster may have been recovered since
+/// the backup, or may still be, and each recovery begins a generation.
+const GENERATIONS_SKIPPED: u64 = 16;
 
 /// A caller that may back up.
 pub(crate) struct Exporter<E: Env>(Front<E>);
@@ -32,6 +36,8 @@ impl<E: Env> Deref for Exporter<E> {
 pub(crate) struct ClusterMetadata {
     pub users: Vec<User>,
     pub settings: ClusterSettings,
+    /// The highest generation of any shard's versions.
+    pub generation: u64,
     /// Whether Prophet has just said so. Otherwise they are as this node has heard them last.
     pub is_fresh: bool,
 }
@@ -93,7 +99,22 @@ impl<E: Env> Exporter<E> {
                 "Prophet does not answer, and this node has not heard the settings",
             ));
         };
-        Ok(ClusterMetadata { users, settings, is_fresh })
+        let generation = self.router.routes().losses_max().max(settings.first_generation);
+        Ok(ClusterMetadata { users, settings, generation, is_fresh })
+    }
+
+    /// Prepares the restore of a backup whose cluster had reached `generation`. Only an administrator may.
+    pub async fn skip_versions(&self, generation: u64) -> Result<(), Error> {
+        self.caller.demand(Role::Admin)?;
+        let highest = RangeOp::GENERATION_MAX - GENERATIONS_SKIPPED;
+        if generation > highest {
+            return Err(Error::invalid(format!("generation: {generation} is too high; 0 to {highest} are valid")));
+        }
+        self.audit(&format!("skip the versions of generation {generation}, for a restore"));
+        self.router.raise_generation(generation + GENERATIONS_SKIPPED).await?;
+        // This node keeps the change for a recovery of Prophet.
+        self.access.stale.notify_one();
+        Ok(())
     }
 
     /// Notes that a backup has just been completed.

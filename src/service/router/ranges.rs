@@ -1,9 +1,9 @@
-//! Deletes ranges, and merges shards for an administrator.
+//! Deletes ranges. For an administrator it also merges shards, and raises the versions of all keys.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use bytes::Bytes;
-use futures_util::{StreamExt, stream};
+use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::{
     Answer, Origin, PAUSE_MAX, PAUSE_MIN, Router,
@@ -71,6 +71,29 @@ impl<E: Env> Router<E> {
             }
             _ => Err(Error::unexpected_reply("a deletion").may_have_happened()),
         }
+    }
+
+    /// Makes each later version in the cluster belong to `generation` or a later one. A repetition changes nothing.
+    pub(crate) async fn raise_generation(&self, generation: u64) -> Result<(), Error> {
+        self.demand_version(ClusterVersion::SAFE_DEFAULTS)?;
+        // Prophet first, or the recovery of a shard that is already raised would turn its versions back.
+        self.command_prophet(ProphetRequest::RaiseGeneration(generation)).await?;
+        let pieces = lock(&self.state).cache.cut(&KeyRange::all());
+        let results = stream::iter(pieces).map(|piece| self.raise_generation_in(piece, generation));
+        results.buffer_unordered(SHARDS_AT_ONCE.get()).try_collect().await
+    }
+
+    /// Splits and merges pass a generation on, so each key needs to be covered only once.
+    async fn raise_generation_in(&self, range: KeyRange, generation: u64) -> Result<(), Error> {
+        let mut key = Bytes::from(range.start.clone());
+        while range.contains(&key) {
+            match self.send(RangeOp::RaiseGeneration { key, generation }.into()).await? {
+                Answer::Range(RangeAnswer::Done) => break,
+                Answer::Range(RangeAnswer::Next(next)) => key = next,
+                _ => return Err(Error::unexpected_reply("a new generation").may_have_happened()),
+            }
+        }
+        Ok(())
     }
 
     /// Merges the shard that begins at `key` into the one before it.

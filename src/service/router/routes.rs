@@ -74,6 +74,11 @@ impl RouteCache {
         self.routes.values().map(shown).collect()
     }
 
+    /// The most losses of a majority that any shard has counted.
+    pub fn losses_max(&self) -> u64 {
+        self.routes.values().map(|route| route.shard.epoch.losses()).max().unwrap_or(0)
+    }
+
     /// Whether the cache is empty.
     pub fn is_empty(&self) -> bool {
         self.routes.is_empty()

@@ -72,6 +72,8 @@ pub enum Command {
     NoteBackup(u64),
     /// A continuous backup can restore this second since 1970. Since `ClusterVersion::POINTS`.
     NotePoint(u64),
+    /// Raises [`ClusterSettings::first_generation`], and never lowers it. Since `ClusterVersion::SAFE_DEFAULTS`.
+    RaiseGeneration(u64),
 }
 
 /// The result of a command.

@@ -215,7 +215,9 @@ impl Prophet {
         let next = meta.shard_of(&old.range.end).filter(|_| !old.range.end.is_empty());
         let next =
             next.filter(|next| meta.version() >= ClusterVersion::RANGES && next.epoch.losses() > old.epoch.losses());
-        let epoch = next.map_or(old.epoch, |next| next.epoch).after_loss();
+        let epoch = next.map_or(old.epoch, |next| next.epoch);
+        // The losses become the generation of the shard's versions, which a restore may have raised without a loss.
+        let epoch = epoch.with_losses_at_least(meta.settings().first_generation).after_loss();
         let is_new = old.peers.is_empty() || meta.dropped(old.id).is_some();
         let id = if is_new { ShardId(self.leader.get_mut().take_ids(1)?) } else { old.id };
         let peer = Peer { replica: ReplicaId(self.leader.get_mut().take_ids(1)?), store, role: PeerRole::Voter };

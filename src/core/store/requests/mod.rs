@@ -148,7 +148,7 @@ impl Store {
                         None => self.begin_write(request, epoch_version),
                     }
                 }
-                RangeOp::Delete(_) => self.begin_write(request, epoch_version),
+                RangeOp::Delete(_) | RangeOp::RaiseGeneration { .. } => self.begin_write(request, epoch_version),
                 RangeOp::List { .. } => self.begin_read(request),
             },
             op if op.is_read() => self.begin_read(request),
@@ -326,6 +326,7 @@ impl Store {
             Outcome::Applied(Reply::StaleNumber(stale)) => {
                 DataReply::Refused(Refusal::new(RefusalCause::StaleNumber(stale), stale.to_string()))
             }
+            Outcome::Applied(Reply::ReusedName) => DataReply::Refused(RefusalCause::ReusedName.into()),
             Outcome::Applied(Reply::Invalid(why)) => DataReply::Refused(Refusal::invalid(why)),
             Outcome::Applied(Reply::StaleEpoch(current) | Reply::Changed(current)) => {
                 DataReply::Refused(RefusalCause::StaleEpoch(self.routes_between(Some(&current), op.key())).into())

@@ -38,7 +38,7 @@ impl Store {
         machine.is_some_and(|machine| machine.shard().range.start == key && !machine.is_pinned())
     }
 
-    /// Proposes a deletion, the merge of a frozen shard, or a split at a boundary that exists.
+    /// Proposes a deletion, the merge of a frozen shard, a new generation, or a split at a boundary that exists.
     pub(super) fn propose_range(&mut self, request: Waiting, epoch_version: u64) -> Result<(), Refused> {
         let (ticket, shard) = (request.ticket, request.shard);
         self.replicas.led_machine(shard).ok_or(Refused::NotLeader)?;
@@ -57,6 +57,9 @@ impl Store {
                 }
                 Deletable::Unknown => return Err(Refused::Overloaded),
             },
+            Some(&RangeOp::RaiseGeneration { generation, .. }) => {
+                Command::RaiseGeneration { epoch_version, generation }
+            }
             Some(RangeOp::List { .. } | RangeOp::Merge(_)) => unreachable!("only these are proposed"),
         };
         if let Command::DeleteRange { range, .. } = &command {

@@ -9,11 +9,12 @@ use matrixkv::{
     env::{Disk, Env},
     etcd_layer::rows::RESERVED,
     front::hash_digits,
+    wire::Versioned,
 };
 use serde_json::{Value, json};
 
 use super::{
-    content::Content,
+    content::{Content, name},
     copy::{BACKUP_FOLDERS, BACKUP_PACE, BACKUP_PREFIX, BackedUp, Source},
     points::open_point,
     undo,
@@ -39,6 +40,9 @@ const OWNER: &str = "owner";
 /// The same of one that is added after the restore.
 const KEEPER: &str = "keeper";
 
+/// Each recovery begins the versions of a shard at the next multiple of two to this power.
+const GENERATION_BIT: u32 = 44;
+
 /// Restores the backup, and reports how the new cluster differs from it.
 pub(super) async fn demand_equal_restore(first: &World, BackedUp { disk, mut content, source }: BackedUp) {
     let mut rng = seeded_rng(first.knobs().seed, "restore");
@@ -57,6 +61,9 @@ pub(super) async fn demand_equal_restore(first: &World, BackedUp { disk, mut con
     let longest = content.rows.values().map(|(value, _)| value.len()).max().unwrap_or_default();
     // The restored cluster is read over HTTP, which hides the keyspaces of etcd's API.
     content.rows.retain(|key, _| !key.starts_with(RESERVED));
+    let losses = first.model().shards.iter().map(|shard| shard.epoch.losses()).max().unwrap_or(0);
+    // The first cluster could still be recovered, and would then hand out the versions of one more generation.
+    let unused_from = (losses + 2) << GENERATION_BIT;
     let story = async |world: World| {
         let all = second::all(&world);
         for &node in &all {
@@ -71,8 +78,9 @@ pub(super) async fn demand_equal_restore(first: &World, BackedUp { disk, mut con
         // The backup brings its own settings.
         world.intend(|intents| intents.voters = 0);
         let (client, has_owner) = (world.clone(), rng.chance(0.3));
-        let judging =
-            async move { judge(&client.env_with(FIRST_CLIENT, disk), nodes, &content, has_owner, &source).await };
+        let judging = async move {
+            judge(&client.env_with(FIRST_CLIENT, disk), nodes, &content, has_owner, &source, unused_from).await
+        };
         if let Err(why) = client_machine(0).spawn(judging).await.expect("clients do not die") {
             return second::fail(&world, Invariant::Backup, why);
         }
@@ -93,7 +101,14 @@ fn address(node: usize) -> String {
     format!("{}:{HTTP_PORT}", Knobs::host(node))
 }
 
-async fn judge(env: &SimEnv, nodes: usize, saved: &Content, has_owner: bool, source: &Source) -> Result<(), String> {
+async fn judge(
+    env: &SimEnv,
+    nodes: usize,
+    saved: &Content,
+    has_owner: bool,
+    source: &Source,
+    unused_from: u64,
+) -> Result<(), String> {
     let (first, last) = (address(0), address(nodes - 1));
     let deadline = env.now() + PATIENCE;
     // With `peers` a node answers reads before it takes writes.
@@ -138,6 +153,7 @@ async fn judge(env: &SimEnv, nodes: usize, saved: &Content, has_owner: bool, sou
         return Err("the restore has removed a user of the new cluster".into());
     }
     saved.judge_restored(&found, env.now().since(began)).map_err(|why| format!("the restored cluster {why}"))?;
+    demand_new_versions(env, &reader, saved, unused_from).await?;
     undo::demand_undo(env, &reader, &backup, saved, began).await?;
     let reader = restore_in_use(env, &reader, &backup, saved, tries).await?;
     if let Source::Increments(increments) = *source {
@@ -147,6 +163,21 @@ async fn judge(env: &SimEnv, nodes: usize, saved: &Content, has_owner: bool, sou
         }
     }
     ask(env, &reader, "POST", "/users", &login::put_user()).await.map(drop)
+}
+
+/// No restored key may have a version that the first cluster has handed out, or still could.
+async fn demand_new_versions(env: &SimEnv, node: &str, saved: &Content, unused_from: u64) -> Result<(), String> {
+    let program = Program::with_env(env.clone(), [node]);
+    for key in saved.rows.keys() {
+        let found = program.get(key).await.map_err(|why| format!("the restored cluster cannot be read: {why}"))?;
+        if let Some(Versioned { version, .. }) = found.filter(|found| found.version < unused_from) {
+            let key = name(key);
+            return Err(format!(
+                "the restored cluster gives {key} the version {version}, which is below {unused_from}"
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Resolves if a client without a token gets a key although the backup has users.
