@@ -82,7 +82,7 @@ fn users_share_a_keyspace_only_on_purpose_and_also_after_a_restore() {
     let writer = add(Some(&root), &node, &["writer", "--write", "x"]);
     Client::login(&node, "writer", &writer).unwrap().put("shared", "").unwrap();
     assert!(ctl(&node, &as_root(&["add", "lone", "--read", "x"])).2.contains("read one of these: writer"));
-    let reader = add(Some(&root), &node, &["reader", "--read", "x", "--keyspace", "writer"]);
+    let reader = add(Some(&root), &node, &["reader", "--read", "", "--keyspace", "writer"]);
     let only_reads = |node| {
         let client = Client::login(node, "reader", &reader).unwrap();
         assert_eq!((client.keys().unwrap().1, client.put("a", "")), ("shared".into(), Err(Status::PERMISSION_DENIED)));
@@ -135,7 +135,7 @@ fn a_removed_user_gets_no_further_event() {
     let root = add(None, &node, &["root", "--role", "admin"]);
     let writer = Client::login(&node, "root", &root).unwrap();
     for name in ["one", "two", "three"] {
-        let token = add(Some(&root), &node, &[name, "--read", "x", "--keyspace", "root"]);
+        let token = add(Some(&root), &node, &[name, "--read", "k", "--keyspace", "root"]);
         let reader = Client::login(&node, name, &token).unwrap();
         let create = WatchCreateRequest { key: "k".into(), ..Default::default() };
         let watch = WatchRequest { create_request: Some(create), ..Default::default() };

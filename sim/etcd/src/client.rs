@@ -227,6 +227,10 @@ impl Caller for User {
         true
     }
 
+    fn limited_user(&self) -> Option<Arc<matrixkv_base::types::User>> {
+        None
+    }
+
     fn is_current(&self) -> bool {
         true
     }

@@ -29,10 +29,14 @@ pub struct User {
     pub old_tokens: Vec<OldToken>,
     /// The order of the last three fields in released rows, which only their conversion reads. Empty for a new user.
     pub released_order: Vec<usize>,
+    /// Whether its grants also limit the keys that it may use in [`Self::keyspace`]. Since
+    /// [`super::ClusterVersion::SAFE_DEFAULTS`]. The prefixes of earlier users are unrelated to their etcd keys.
+    pub prefixes_apply: bool,
 }
 
 crate::tagged_fields!(User {
     untagged: [name, token_hash, role, grants, may_back_up, keyspace, old_tokens, released_order],
+    2 => prefixes_apply,
 });
 
 /// The paths that a user may ask, each role with those of the roles before it.
@@ -68,6 +72,14 @@ pub struct OldToken {
 }
 
 impl User {
+    /// The administrator that Prophet adds for the token of a secret file.
+    #[doc(hidden)]
+    pub const FIRST_ADMIN: &str = "admin";
+
+    /// The temporary administrator with which a restore protects a cluster that has no users yet.
+    #[doc(hidden)]
+    pub const RESTORER: &str = "matrixkv-restore";
+
     /// A user with the role and the keys that it may use, and no further rights.
     #[doc(hidden)]
     pub fn new(name: String, token_hash: [u8; 32], role: Role, grants: Vec<Grant>) -> User {
@@ -117,6 +129,23 @@ impl User {
     pub fn may_write(&self, key: &[u8]) -> bool {
         let allows = |grant: &Grant| grant.may_write && key.starts_with(&grant.prefix);
         self.role == Role::Admin || self.grants.iter().any(allows)
+    }
+
+    /// Whether the user may read each key that `other` may read, and write each one that it may write.
+    #[doc(hidden)]
+    pub fn has_keys_of(&self, other: &User) -> bool {
+        (!other.may_read_all() || self.may_read(b""))
+            && other.grants.iter().all(|grant| self.may_read(&grant.prefix))
+            && other.writable_prefixes().iter().all(|prefix| self.may_write(prefix))
+    }
+
+    /// The prefixes of the keys that the user may write.
+    #[doc(hidden)]
+    pub fn writable_prefixes(&self) -> Vec<Bytes> {
+        if self.role == Role::Admin {
+            return vec![Bytes::new()];
+        }
+        self.grants.iter().filter(|grant| grant.may_write).map(|grant| grant.prefix.clone()).collect()
     }
 
     /// The parts of `range` that the user may read, ascending.

@@ -270,7 +270,8 @@ pub(super) fn users(Users { users, .. }: Users) -> Shown {
         let role = word(user.role) + if user.backup { ", backup" } else { "" };
         let mut row = vec![printable(&user.name), role, list(&user.read), list(&user.write)];
         if has_keyspaces {
-            row.push(printable(user.keyspace.as_ref().unwrap_or(&user.name)));
+            let keys = if user.prefixes_apply { "prefixes only" } else { "whole" };
+            row.push(format!("{} ({keys})", printable(user.keyspace.as_ref().unwrap_or(&user.name))));
         }
         row.extend(user.old_tokens_end.map(date));
         table.add_row(row);

@@ -19,6 +19,7 @@ mod methods;
 mod outbound;
 mod pages;
 mod peer;
+mod permissions;
 mod report;
 mod serve;
 mod session;

@@ -1,6 +1,9 @@
 //! The clients of a node, and their users.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
+use matrixkv_base::types::User;
 
 use crate::{
     format::Status,
@@ -21,7 +24,9 @@ pub trait Caller: Send + Sync + 'static {
     fn keyspace(&self) -> &str;
     /// Whether the user may change its keyspace.
     fn may_write(&self) -> bool;
-    /// Whether the same login would still give the same user.
+    /// The user, if its prefixes limit the keys that it may use in its keyspace.
+    fn limited_user(&self) -> Option<Arc<User>>;
+    /// Whether the same login would still give the same user, with all the rights that it had.
     fn is_current(&self) -> bool;
     /// Counts a request as in flight, unless too many are.
     fn admit(&self, kind: &'static str) -> Result<Permit<'_>, Status>;

@@ -45,7 +45,7 @@ pub(crate) struct Ranged {
 
 impl Session {
     /// Runs a read on this node. It waits for memory, and one of the newest revision begins again if a compaction overtakes it.
-    async fn reread<T, F: Future<Output = Result<T, Error>>>(
+    pub async fn reread<T, F: Future<Output = Result<T, Error>>>(
         &self,
         txn: &TxnRequest,
         read: impl Fn() -> F,
@@ -126,7 +126,8 @@ impl Session {
     }
 
     fn check(&self, txn: &TxnRequest) -> Result<(), Status> {
-        validate::check(txn, self.mirror().limits().key_bytes.saturating_sub(self.mirror().rows.overhead()))
+        validate::check(txn, self.mirror().limits().key_bytes.saturating_sub(self.mirror().rows.overhead()))?;
+        self.demand_keys(txn)
     }
 
     /// Runs a transaction that was a request of `method` with so many `bytes`.
@@ -138,6 +139,9 @@ impl Session {
         }
         if bytes > self.mirror().limits().request_bytes {
             return Err(Status::TOO_LARGE);
+        }
+        if self.caller.limited_user().is_some() {
+            Box::pin(self.demand_leases(&txn)).await?;
         }
         let command = if method == Method::Put { Command::Put(txn) } else { Command::Txn(txn) };
         Box::pin(self.change(command)).await?.txn.ok_or(Status::TIMED_OUT)
@@ -166,6 +170,7 @@ impl Session {
     async fn other(&self, method: Method, request: Bytes) -> Result<Bytes, Status> {
         Ok(match method {
             Method::Compact => {
+                self.demand_whole_keyspace()?;
                 let reply = self.change(Command::Compact(decode::<CompactionRequest>(request)?.revision)).await?;
                 frame(&HeaderResponse { header: self.header(reply.revision) })
             }
@@ -178,7 +183,7 @@ impl Session {
                 })
             }
             Method::Revoke => {
-                let reply = self.change(Command::Revoke(decode::<LeaseId>(request)?.id)).await?;
+                let reply = self.change(self.revocation(decode::<LeaseId>(request)?.id)).await?;
                 frame(&HeaderResponse { header: self.header(reply.revision) })
             }
             Method::TimeToLive => {
@@ -186,6 +191,7 @@ impl Session {
                 let (id, command) = (request.id, Command::TimeToLive(request));
                 let Reply { revision, ttl, granted_ttl, keys, .. } =
                     routing::send(self.keyspace.writer(), command).await?;
+                self.demand_readable(&keys)?;
                 frame(&LeaseTimeToLiveResponse { header: self.header(revision), id, ttl, granted_ttl, keys })
             }
             Method::Leases => {
@@ -221,6 +227,7 @@ impl Session {
         self.demand_current()?;
         let _in_flight = self.caller.admit(kind)?;
         let renew = async {
+            self.demand_lease(request.id).await?;
             let Reply { revision, ttl, .. } = self.change(Command::KeepAlive(request.id)).await?;
             Ok(frame(&LeaseResponse { header: self.header(revision), id: request.id, ttl }))
         };

@@ -16,6 +16,8 @@ const CHECK_EVERY: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(200);
 /// Requests that are taken together, if they have all arrived. They share one read of the head.
 const REQUESTS_AT_ONCE: usize = 256;
+/// etcd's reason for canceling a watch of keys that its user may not read. Clients compare the text.
+const DENIED: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
 
 /// Serves a stream until it fails. After the last request it goes on for as long as it has a watcher.
 pub(crate) async fn serve(session: &Session, mut requests: Inbound, out: &Outbound) -> Result<(), Status> {
@@ -75,7 +77,11 @@ async fn take(
                     session.measured_sync("etcd_watch", &create.key).await?;
                     is_synced = true;
                 }
-                stream.create(create, &session.mirror().known().expect("there was a sync").if_open()?);
+                let head = session.mirror().known().expect("there was a sync").if_open()?;
+                match session.demand_watch(&create) {
+                    Ok(()) => stream.create(create, &head),
+                    Err(_) => stream.refuse(DENIED.into(), &head),
+                }
             }
             (None, Some(cancel), None) => stream.remove(cancel.watch_id),
             // Kubernetes reads a revision, and then asks whether its cache has reached it.

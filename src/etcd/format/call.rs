@@ -19,7 +19,7 @@ pub(crate) struct Call {
     /// Milliseconds for which the caller still waits. No write begins later.
     #[prost(uint64, tag = 2)]
     pub timeout: u64,
-    #[prost(oneof = "Command", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16")]
+    #[prost(oneof = "Command", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17")]
     pub command: Option<Command>,
 }
 
@@ -60,6 +60,18 @@ pub(crate) enum Command {
     /// To any node: start [the repair](crate::mvcc::restore). Since [`matrixkv_base::types::ClusterVersion::RESTORES`].
     #[prost(message, tag = 16)]
     Repair(Empty),
+    /// Since [`matrixkv_base::types::ClusterVersion::SAFE_DEFAULTS`].
+    #[prost(message, tag = 17)]
+    LimitedRevoke(LimitedRevoke),
+}
+
+/// Revokes a lease, unless it has a key that begins with none of the prefixes.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct LimitedRevoke {
+    #[prost(int64, tag = 1)]
+    pub id: i64,
+    #[prost(bytes = "bytes", repeated, tag = 2)]
+    pub prefixes: Vec<Bytes>,
 }
 
 /// Writes that [travel together](crate::write::forward).
@@ -84,13 +96,16 @@ impl Command {
     pub fn only_deletes(&self) -> bool {
         match self {
             Command::Txn(txn) => !txn.has(|op| matches!(op, Op::Put(_))),
-            command => matches!(command, Command::Revoke(_)),
+            command => matches!(command, Command::Revoke(_) | Command::LimitedRevoke(_)),
         }
     }
 
     /// Whether it may add to the log.
     pub fn may_log(&self) -> bool {
-        matches!(self, Command::Txn(_) | Command::Put(_) | Command::Revoke(_) | Command::Writes(_))
+        matches!(
+            self,
+            Command::Txn(_) | Command::Put(_) | Command::Revoke(_) | Command::LimitedRevoke(_) | Command::Writes(_)
+        )
     }
 }
 

@@ -22,6 +22,8 @@ pub enum Cause {
     LeaseExists,
     /// No lease may last so long.
     TtlTooLarge,
+    /// The request would change a key beyond the prefixes of its user.
+    PermissionDenied,
     /// The disks are full.
     NoSpace,
     /// Other requests have the memory.
@@ -58,13 +60,14 @@ pub struct Error {
 }
 
 /// The causes whose texts clients and released nodes compare.
-const STATUSES: [(Cause, Status); 12] = [
+const STATUSES: [(Cause, Status); 13] = [
     (Cause::Compacted, Status::COMPACTED),
     (Cause::FutureRevision, Status::FUTURE_REVISION),
     (Cause::KeyNotFound, Status::KEY_NOT_FOUND),
     (Cause::LeaseNotFound, Status::LEASE_NOT_FOUND),
     (Cause::LeaseExists, Status::LEASE_EXISTS),
     (Cause::TtlTooLarge, Status::TTL_TOO_LARGE),
+    (Cause::PermissionDenied, Status::PERMISSION_DENIED),
     (Cause::NoSpace, Status::NO_SPACE),
     (Cause::NoMemory, Status::TOO_MANY_REQUESTS),
     (Cause::NoLeader, Status::NO_LEADER),

@@ -65,6 +65,19 @@ impl LeasedKeys {
         Ok(lists)
     }
 
+    /// Whether each key of `lease` begins with one of `prefixes`.
+    pub async fn are_within(draft: &mut Draft<'_>, lease: i64, prefixes: &[Bytes]) -> Result<bool, Error> {
+        let mut keys = LeasedKeys::of(draft, lease).await?;
+        loop {
+            // Only the other candidates need a read, which tells whether they still have this lease.
+            keys.candidates.retain(|key| !prefixes.iter().any(|prefix| key.starts_with(prefix)));
+            match keys.next(draft).await? {
+                Some(others) if others.is_empty() => {}
+                others => return Ok(others.is_none()),
+            }
+        }
+    }
+
     pub fn lease(&self) -> i64 {
         self.lease
     }

@@ -136,9 +136,14 @@ impl<'a> Stream<'a> {
     pub fn create(&mut self, request: WatchCreateRequest, head: &Head) {
         self.drop_other_generation(head);
         if let Err(cancel_reason) = self.add(request, head) {
-            let refusal = WatchResponse { created: true, canceled: true, cancel_reason, ..Default::default() };
-            self.respond(NO_WATCHER, head.revision, refusal);
+            self.refuse(cancel_reason, head);
         }
+    }
+
+    /// Answers a request to create a watcher with a refusal. The other watchers of the stream go on.
+    pub fn refuse(&mut self, cancel_reason: String, head: &Head) {
+        let refusal = WatchResponse { created: true, canceled: true, cancel_reason, ..Default::default() };
+        self.respond(NO_WATCHER, head.revision, refusal);
     }
 
     /// Ends a watcher at its client's wish.

@@ -20,7 +20,7 @@ use super::{
 use crate::{
     format::{
         Cause, Error,
-        call::{Command, Reply},
+        call::{Command, LimitedRevoke, Reply},
         proto::{LeaseGrantRequest, LeaseTimeToLiveRequest, Op},
         rows::Head,
     },
@@ -115,6 +115,7 @@ impl<'a> Proposal<'a> {
             Command::Compact(revision) => self.compacted = *revision,
             Command::Grant(request) => reply = self.grant(request)?,
             Command::Revoke(id) => Box::pin(self.revoke(*id)).await?,
+            Command::LimitedRevoke(request) => Box::pin(self.revoke_within(request)).await?,
             Command::TimeToLive(request) => reply = Box::pin(self.time_to_live(request)).await?,
             Command::Leases(_) => {
                 reply.leases =
@@ -167,6 +168,14 @@ impl<'a> Proposal<'a> {
     async fn revoke(&mut self, id: i64) -> Result<(), Error> {
         self.ttl_of(id).ok_or(Cause::LeaseNotFound)?;
         self.end_lease(LeasedKeys::of(&self.draft, id).await?).await
+    }
+
+    async fn revoke_within(&mut self, LimitedRevoke { id, prefixes }: &LimitedRevoke) -> Result<(), Error> {
+        self.ttl_of(*id).ok_or(Cause::LeaseNotFound)?;
+        if !LeasedKeys::are_within(&mut self.draft, *id, prefixes).await? {
+            return Err(Cause::PermissionDenied.into());
+        }
+        self.revoke(*id).await
     }
 
     /// As [`Self::revoke`], for a lease whose `keys` have begun to be listed.

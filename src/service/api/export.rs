@@ -64,6 +64,9 @@ pub struct Metadata {
     pub users: Vec<ExportedUser>,
     /// All settings by their names, with values as `POST /config` takes them.
     pub settings: BTreeMap<String, String>,
+    /// The highest generation of the versions of keys. Each recovery and each restore from a backup raises it.
+    #[serde(default)]
+    pub generation: u64,
 }
 
 /// A user, with the fields of the command `put` of `POST /users`.
@@ -84,6 +87,9 @@ pub struct ExportedUser {
     /// The user whose keyspace of etcd's API it has in place of its own, or `default`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keyspace: Option<String>,
+    /// Whether `read` and `write` also limit its keys in that keyspace. Unlike in `put`, the default is false.
+    #[serde(default, rename = "prefixes-apply", skip_serializing_if = "std::ops::Not::not")]
+    pub prefixes_apply: bool,
     /// Whether it has the right to back up.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub backup: bool,
@@ -101,6 +107,12 @@ pub enum BackupCommand {
     Point {
         /// The milliseconds since its cut.
         age_ms: u64,
+    },
+    /// A backup of another cluster is about to be restored. From now on all versions are above those of that cluster.
+    /// It needs the role `admin`.
+    Restore {
+        /// The `generation` in the backup's metadata.
+        generation: u64,
     },
 }
 

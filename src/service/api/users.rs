@@ -27,12 +27,20 @@ pub struct User {
     /// The user whose keyspace of etcd's API it has in place of its own, or `default`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keyspace: Option<String>,
+    /// Whether `read` and `write` also limit its keys in that keyspace. Otherwise it has the whole keyspace.
+    #[serde(default, rename = "prefixes-apply", skip_serializing_if = "std::ops::Not::not")]
+    pub prefixes_apply: bool,
     /// Whether it has the right to back up. That includes the role viewer, and reading all keys.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub backup: bool,
     /// The second since 1970 at which the last of its old tokens ends, or has ended.
     #[serde(default, rename = "old-tokens-end", skip_serializing_if = "Option::is_none")]
     pub old_tokens_end: Option<u64>,
+}
+
+/// Whether the user `name` with this `keyspace` shares the keyspace of another user, instead of owning one.
+pub fn is_shared_keyspace(name: &str, keyspace: Option<&str>) -> bool {
+    keyspace.is_some_and(|keyspace| keyspace != name)
 }
 
 /// The routes that a user may use. Each role has those of the roles before it.
@@ -74,6 +82,10 @@ pub enum Change {
         /// The user whose keyspace of etcd's API it has in place of its own, or `default`. It needs cluster version 15.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         keyspace: Option<String>,
+        /// Whether `read` and `write` also limit its keys in the keyspace of another user. That is the default, and needs
+        /// cluster version 18. With false, any `write` allows writing that whole keyspace.
+        #[serde(default, rename = "prefixes-apply", skip_serializing_if = "Option::is_none")]
+        prefixes_apply: Option<bool>,
         /// Whether it has the right to back up. It needs cluster version 16, as do the last three commands.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         backup: bool,

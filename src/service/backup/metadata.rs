@@ -1,4 +1,4 @@
-//! Gives a cluster the users and settings of a backup.
+//! Gives a cluster the users and settings of a backup, and versions above those of the backup's cluster.
 //!
 //! Prophet has no client sessions. If a command were sent twice, the first copy could arrive after the restore and
 //! bring back a user that an administrator has removed since. So after an unknown outcome the restore only waits for
@@ -12,10 +12,10 @@ use crate::{
     api::{
         Outcome,
         cluster::Stores,
-        export::ExportedUser,
+        export::{BackupCommand, ExportedUser},
         keyspaces::Keyspace,
         settings::{self, Setting, Settings},
-        users::{Change, Role, User, Users},
+        users::{Change, Role, User, Users, is_shared_keyspace},
     },
     client::{
         Failure,
@@ -24,11 +24,12 @@ use crate::{
     },
     env::Env,
     front::hash_digits,
+    types::ClusterVersion,
 };
 
 /// The user with whose token a restore writes into a cluster that it has protected. The backup has only hashes of the
 /// tokens of its own users.
-const RESTORER: &str = "matrixkv-restore";
+pub(super) const RESTORER: &str = crate::types::User::RESTORER;
 
 /// A node that reaches Prophet knows of a new user within this time.
 const USERS_SPREAD_WITHIN: Duration = Duration::from_secs(7);
@@ -80,10 +81,32 @@ impl<E: Env> Administrator<E> {
         Ok(Ok(()))
     }
 
+    /// Makes the cluster hand out only versions above those of the backup's cluster, which had reached `generation`.
+    pub async fn skip_versions(&mut self, generation: u64) -> Result<(), String> {
+        let failed = |why: String| format!("raising the versions above those of the backup's cluster: {why}");
+        let body = serde_json::to_vec(&BackupCommand::Restore { generation }).expect("a command is JSON");
+        // A repeated or late copy changes nothing, so this command is retried like a read.
+        let request = Request { method: "POST", body: &body, ..Request::get("/backups") };
+        let answer = self.tool.read(request).await.map_err(|failure| failed(failure.to_string()))?;
+        let Err(why) = parse::<Outcome>(&answer) else { return Ok(()) };
+        let version = self.tool.cluster_version().await.map_err(|failure| failed(failure.to_string()))?;
+        if version >= ClusterVersion::SAFE_DEFAULTS {
+            return Err(failed(why));
+        }
+        self.notes.push(
+            "versions and fencing tokens of the backup's cluster may repeat, since some nodes run an older build or \
+             hold the upgrade open"
+                .into(),
+        );
+        Ok(())
+    }
+
     /// Adds a user that the cluster lacks.
     async fn add_user(&self, user: &ExportedUser) -> Result<Result<(), String>, Failure> {
-        let ExportedUser { name, token_hash, role, read, write, keyspace, backup } = user.clone();
-        let put = Change::Put { name, token_hash, role, read, write, keyspace, backup };
+        let ExportedUser { name, token_hash, role, read, write, keyspace, prefixes_apply, backup } = user.clone();
+        // A user from before cluster version 18 keeps its whole keyspace, which is not the default of `put`.
+        let prefixes_apply = is_shared_keyspace(&name, keyspace.as_deref()).then_some(prefixes_apply);
+        let put = Change::Put { name, token_hash, role, read, write, keyspace, prefixes_apply, backup };
         self.command("/users", put, |answer| lists_user(answer, &user.name) == Some(true)).await
     }
 
@@ -99,6 +122,7 @@ impl<E: Env> Administrator<E> {
             read: vec![],
             write: vec![],
             keyspace: None,
+            prefixes_apply: false,
             backup: false,
         };
         self.add_user(&user).await.map_err(|failure| match failure {
@@ -122,7 +146,8 @@ impl<E: Env> Administrator<E> {
     /// Adds the `users` whose names are not among those that the cluster has, and waits until all nodes know them.
     pub async fn add_users(&mut self, users: &[ExportedUser], present: &[User]) -> Result<(), String> {
         let is_present = |name: &str| present.iter().any(|user| user.name == name);
-        if is_present(RESTORER) {
+        // As the only user it still protects the cluster, and the restore removes it in the end.
+        if is_present(RESTORER) && present.len() > 1 {
             self.remove_restorer().await?;
         }
         // A user whose keyspace others share gets it only if it names it too.

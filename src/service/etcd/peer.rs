@@ -1,6 +1,9 @@
 //! The users of etcd's clients, and the measuring of their requests.
 
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{
+    Arc, Mutex,
+    atomic::{AtomicBool, Ordering::Relaxed},
+};
 
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -12,7 +15,8 @@ use crate::{
     api::keyspaces::Keyspace,
     env::Env,
     front::{FirstUsers, Front},
-    types::ClusterVersion,
+    mutex::lock,
+    types::{ClusterVersion, User},
 };
 
 /// The client of a connection.
@@ -25,7 +29,33 @@ pub(super) struct Client<E: Env> {
 }
 
 /// The sender of a request, with its login.
-struct SignedIn<E: Env>(Front<E>);
+struct SignedIn<E: Env> {
+    front: Front<E>,
+    /// The user, if its prefixes apply. It follows new grants, since a client adds watches to a stream that is open.
+    limited: Option<Mutex<Arc<User>>>,
+}
+
+impl<E: Env> SignedIn<E> {
+    fn new(front: Front<E>) -> SignedIn<E> {
+        let limited = match front.caller() {
+            Caller::User(user) if user.prefixes_apply => Some(Mutex::new(user.clone())),
+            _ => None,
+        };
+        SignedIn { front, limited }
+    }
+
+    /// Takes over the current rights of a limited user. False if it has lost a key, which a stream may still watch.
+    fn follow_grants(&self) -> bool {
+        let Some(limited) = &self.limited else { return true };
+        let Caller::User(now) = self.front.current_caller() else { return false };
+        let mut known = lock(limited);
+        if !Arc::ptr_eq(&now, &known) && !now.has_keys_of(&known) {
+            return false;
+        }
+        *known = now;
+        true
+    }
+}
 
 impl<E: Env> Client<E> {
     pub fn new(front: Front<E>, certified_name: Option<String>) -> Client<E> {
@@ -64,7 +94,9 @@ impl<E: Env> Peer for Client<E> {
                 front = self.front.for_login(token.as_ref());
             }
             match front.caller() {
-                Caller::Anonymous | Caller::User(_) => Ok(Box::new(SignedIn(front)) as Box<dyn matrixkv_etcd::Caller>),
+                Caller::Anonymous | Caller::User(_) => {
+                    Ok(Box::new(SignedIn::new(front)) as Box<dyn matrixkv_etcd::Caller>)
+                }
                 Caller::TooEarly(why) => Err(Status::unavailable(format_args!("this node is starting: {why}"))),
                 Caller::Stranger(_) if login.is_some() => {
                     front.fail_login().await;
@@ -80,11 +112,11 @@ impl<E: Env> Peer for Client<E> {
 
 impl<E: Env> matrixkv_etcd::Caller for SignedIn<E> {
     fn user(&self) -> &str {
-        self.0.user()
+        self.front.user()
     }
 
     fn keyspace(&self) -> &str {
-        let Caller::User(user) = self.0.caller() else { return "" };
+        let Caller::User(user) = self.front.caller() else { return "" };
         match user.keyspace.as_deref() {
             Some(Keyspace::DEFAULT) => "",
             shared => shared.unwrap_or(&user.name),
@@ -92,15 +124,20 @@ impl<E: Env> matrixkv_etcd::Caller for SignedIn<E> {
     }
 
     fn may_write(&self) -> bool {
-        self.0.caller().writer().is_ok()
+        self.front.caller().writer().is_ok()
+    }
+
+    fn limited_user(&self) -> Option<Arc<User>> {
+        self.follow_grants();
+        self.limited.as_ref().map(|user| lock(user).clone())
     }
 
     fn is_current(&self) -> bool {
-        self.0.is_login_current()
+        self.front.is_login_current() && self.follow_grants()
     }
 
     fn admit(&self, kind: &'static str) -> Result<Permit<'_>, Status> {
-        Ok(Box::new(self.0.admit(kind).map_err(|_| Status::TOO_MANY_REQUESTS)?))
+        Ok(Box::new(self.front.admit(kind).map_err(|_| Status::TOO_MANY_REQUESTS)?))
     }
 
     fn measure<'a>(
@@ -113,7 +150,7 @@ impl<E: Env> matrixkv_etcd::Caller for SignedIn<E> {
         async move {
             let mut failed = None;
             let call = call.map(|outcome| outcome.map_err(|status| error_of(failed.insert(status))));
-            let outcome = self.0.measured_with(kind, key, bytes, call).await;
+            let outcome = self.front.measured_with(kind, key, bytes, call).await;
             outcome.map_err(|_| failed.expect("the call has left it"))
         }
         .boxed()

@@ -32,14 +32,19 @@ impl<E: Env> Front<E> {
         if token.is_some() { self.access.identify(token) } else { self.access.caller(None) }
     }
 
-    /// Whether the same login would still give the same user, with the same keyspace and the same right to write there.
+    /// The caller that the same login would give now.
+    pub(crate) fn current_caller(&self) -> Caller {
+        self.caller_of_login(self.token.as_ref())
+    }
+
+    /// Whether the same login would still give the same user, with the same keyspace and the same rights there.
     pub(crate) fn is_login_current(&self) -> bool {
-        let caller = self.caller_of_login(self.token.as_ref());
+        let caller = self.current_caller();
         match (&self.caller, &caller) {
             (Caller::Anonymous, Caller::Anonymous) => true,
             (Caller::User(before), Caller::User(now)) => {
-                (&before.name, &before.keyspace, self.caller.writer().is_ok())
-                    == (&now.name, &now.keyspace, caller.writer().is_ok())
+                (&before.name, &before.keyspace, before.prefixes_apply, self.caller.writer().is_ok())
+                    == (&now.name, &now.keyspace, now.prefixes_apply, caller.writer().is_ok())
             }
             _ => false,
         }

@@ -112,6 +112,10 @@ impl<E: Env> Admin<E> {
 
     /// Refuses a user that would gain or lose a shared keyspace of etcd's API without the command saying so.
     async fn check_keyspace(&self, user: &User) -> Result<(), Error> {
+        if user.prefixes_apply {
+            // An older build would give this user the whole keyspace.
+            return self.router.demand_version(ClusterVersion::SAFE_DEFAULTS);
+        }
         if user.keyspace.is_some() {
             return self.router.demand_version(ClusterVersion::SHARED_KEYSPACES);
         }

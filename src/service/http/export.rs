@@ -51,9 +51,9 @@ impl EscapedRange {
 
 impl From<&User> for ExportedUser {
     fn from(user: &User) -> ExportedUser {
-        let users::User { name, role, read, write, keyspace, backup, .. } = user.into();
+        let users::User { name, role, read, write, keyspace, prefixes_apply, backup, .. } = user.into();
         let token_hash = user.token_hash.iter().map(|byte| format!("{byte:02x}")).collect();
-        ExportedUser { name, token_hash, role, read, write, keyspace, backup }
+        ExportedUser { name, token_hash, role, read, write, keyspace, prefixes_apply, backup }
     }
 }
 
@@ -143,7 +143,13 @@ pub(super) async fn metadata<E: Env>(front: Exporter<E>) -> Result<Response, Api
     let users = known.users.iter().map(ExportedUser::from).collect();
     let settings =
         known.settings.describe().into_iter().map(|setting| (setting.key.to_owned(), setting.value)).collect();
-    let metadata = Metadata { cluster_id: front.cluster().0, fresh: known.is_fresh, users, settings };
+    let metadata = Metadata {
+        cluster_id: front.cluster().0,
+        fresh: known.is_fresh,
+        users,
+        settings,
+        generation: known.generation,
+    };
     // This answer has its fields in the order of the alphabet.
     Ok(json(StatusCode::OK, &serde_json::json!(ExportedMetadata { metadata, error: String::new() })))
 }
@@ -160,6 +166,12 @@ pub(super) async fn note_backup<E: Env>(front: Exporter<E>, body: Body) -> Resul
             demand_points(&front)?;
             front.note_point(Duration::from_millis(age_ms)).await?;
         }
+        BackupCommand::Restore { .. } if front.lacks(ClusterVersion::SAFE_DEFAULTS) => {
+            return Err(ApiError::needs_version(
+                "some nodes run a build without this command, or hold the upgrade open",
+            ));
+        }
+        BackupCommand::Restore { generation } => front.skip_versions(generation).await?,
     }
     Ok(done())
 }

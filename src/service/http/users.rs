@@ -32,6 +32,7 @@ impl From<&User> for users::User {
             read: prefixes(false),
             write: prefixes(true),
             keyspace: user.keyspace.clone(),
+            prefixes_apply: user.prefixes_apply,
             backup: user.may_back_up,
             old_tokens_end: user.old_tokens.iter().map(|old| old.end.as_secs()).max(),
         }
@@ -66,12 +67,17 @@ fn asked(change: Change, now: Duration) -> Result<Asked, String> {
     let token = |digits: String| hash(&digits).ok_or("token-sha256: 64 hexadecimal digits are valid");
     Ok(match change {
         Change::Remove { name } => Asked::Whole(name, None),
-        Change::Put { name, token_hash, role, read, write, keyspace, backup } => {
+        Change::Put { name, token_hash, role, read, write, keyspace, prefixes_apply, backup } => {
             if let Some(wrong) = keyspace.as_ref().filter(|keyspace| !User::is_name(keyspace)) {
                 return Err(format!("the keyspace {wrong:.100?}: {}", User::VALID_NAMES));
             }
+            let is_shared = users::is_shared_keyspace(&name, keyspace.as_deref());
+            let prefixes_apply = prefixes_apply.unwrap_or(is_shared);
+            if prefixes_apply && !is_shared {
+                return Err("prefixes-apply: the keyspace of another user is needed".into());
+            }
             let user = User::new(name.clone(), token(token_hash)?, stored(role), grants(read, write));
-            Asked::Whole(name, Some(User { may_back_up: backup, keyspace, ..user }))
+            Asked::Whole(name, Some(User { may_back_up: backup, keyspace, prefixes_apply, ..user }))
         }
         Change::Rotate { name, token_hash, keep_old } => {
             let keep_old = read_duration(&keep_old).map_err(|why| format!("keep-old: {why}"))?;

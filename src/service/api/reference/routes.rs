@@ -105,7 +105,7 @@ impl Route<'_> {
                 json!({ "type": "string", "pattern": "^[!-~]{1,255} [1-9][0-9]{0,15}$" }),
                 "A random name, a space, and a number that grows with each write. It replaces `Idempotency-Key`.",
             )
-            .fails(&[409])
+            .fails(&[409, 422])
     }
 
     fn writes(self) -> Self {
@@ -425,10 +425,11 @@ fn settings_and_users(api: &mut Description) {
         read: vec!["prices/".into()],
         write: vec!["orders/".into()],
         keyspace: None,
+        prefixes_apply: None,
         backup: false,
     };
     api.route("POST /users", "changeUser", "Adds, replaces or removes a user, or changes its token or its rights.")
-        .details("The first user must have the role `admin`. The answer waits a bounded time for the running nodes.")
+        .details("The first user must have the role `admin`, and the last one cannot be removed. The answer waits a bounded time for the running nodes.")
         .needs(Role::Admin)
         .takes(put)
         .answers::<UserChanged>(200, "The change is decided.")
@@ -482,9 +483,9 @@ fn backups(api: &mut Description) {
     .takes(RowsRequest { cut, keys: vec!["greeting".into()], range: None, bytes: None })
     .answers::<Page>(200, "A page.")
     .answers::<Written>(404, "Some nodes run a build without this route.");
-    api.route("POST /backups", "noteBackup", "Notes the time of a backup or a point, for `/status` and the metrics.")
+    api.route("POST /backups", "noteBackup", "Notes the time of a backup or a point, or prepares a restore.")
         .takes(BackupCommand::Done {})
-        .command("The time is noted.")
+        .command("The command is done.")
         .answers::<Written>(404, "Some nodes run a build without this route.");
 }
 

@@ -329,6 +329,7 @@ mod tests {
             read: vec!["a".into()],
             write: vec!["b".into()],
             keyspace: Some("ben".into()),
+            prefixes_apply: true,
             backup: true,
             old_tokens_end: Some(1),
         });

@@ -4,11 +4,14 @@ use std::{path::Path, time::Duration};
 
 use matrixkv::{
     backup::{Backup, Moments, Pace, Tries, back_up, restore_keyspaces},
-    env::Env,
-    etcd_layer::proto::RangeRequest,
+    env::{Env, within},
+    etcd_layer::{
+        Status,
+        proto::{RangeRequest, RangeResponse},
+    },
     front::hash_digits,
 };
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{
     caller::Caller,
@@ -16,12 +19,15 @@ use super::{
     requests::{self, all_keys},
 };
 use crate::{
-    cluster::{Cluster, call::Call, login},
+    check::Invariant,
+    cluster::{Cluster, PATIENCE, call::Call, login},
     knobs::millis,
 };
 
 /// Name and token of the second user.
 const SHARER: &str = "sharer";
+/// The same of a user whose prefixes apply in the shared keyspace.
+const LIMITED: &str = "limited";
 const PACE: Pace = Pace { rate: None, page_bytes: 64 << 10 };
 /// The tool outlasts the faults of a run.
 const TRIES: Tries = Tries { in_flight: 4, give_up: Duration::from_secs(90) };
@@ -31,13 +37,40 @@ const FOLDER: &str = "/keyspace";
 pub async fn share(mut caller: Caller, end_at: Duration) {
     let world = &caller.world.clone();
     let hash = hash_digits(SHARER.as_bytes());
-    let user = json!({ "command": "put", "name": SHARER, "token-sha256": hash, "role": "client", "write": ["x"], "keyspace": login::NAME });
+    let mut user = json!({ "command": "put", "name": SHARER, "token-sha256": hash, "role": "client", "write": ["x"] });
+    user["keyspace"] = login::NAME.into();
+    user["prefixes-apply"] = false.into();
     while world.knobs().has_users && world.now() < end_at / 2 {
         caller.think(millis(2000)).await;
         if Call::post("/users", user.clone()).to_any(world, caller.rng.id()).await.status() == Some(200) {
             world.record().count("etcd keyspaces shared", 1);
             caller.login = (SHARER, SHARER);
-            return requests::ask_until(caller, end_at).await;
+            let limited = Caller::new(world, &caller.history, "limited sharer".into());
+            requests::ask_until(caller, end_at).await;
+            return stay_within_prefixes(limited, user).await;
+        }
+    }
+}
+
+/// Adds the `user` again under another name, so that its prefixes apply. It must get no other key through any node.
+async fn stay_within_prefixes(mut caller: Caller, mut user: Value) {
+    let world = &caller.world.clone();
+    user["name"] = LIMITED.into();
+    user["token-sha256"] = hash_digits(LIMITED.as_bytes()).into();
+    user["prefixes-apply"] = Value::Null;
+    if Call::post("/users", user).to_any(world, caller.rng.id()).await.status() != Some(200) {
+        return;
+    }
+    caller.login = (LIMITED, LIMITED);
+    for node in world.nodes_up() {
+        let Ok(connection) = caller.connect_to(node).await else { continue };
+        match within(&caller.env, PATIENCE, connection.call::<RangeResponse>("KV/Range", &all_keys())).await {
+            Some(Ok(_)) => {
+                let why = format!("node{node} lists the whole keyspace for a user with a prefix");
+                return world.record().violation(Invariant::Rights, world.now(), why);
+            }
+            Some(Err(why)) if why == Status::PERMISSION_DENIED => world.record().count("etcd lists denied", 1),
+            _ => {}
         }
     }
 }
