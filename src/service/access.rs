@@ -1,7 +1,8 @@
 //! Decides who may do what. The users of the cluster are on each node, so that requests do not wait for Prophet.
 //!
 //! While the cluster has no users, each client that can reach the node may do everything, unless clients come without a
-//! certificate although connections are encrypted.
+//! certificate although connections are encrypted. A node whose secret has a token serves no client until Prophet has
+//! added the first administrator.
 
 use std::{
     collections::BTreeMap,
@@ -22,6 +23,7 @@ use crate::{
 };
 
 const IF_IT_LASTS: &str = "If this lasts, ask another node, and read the log of this one";
+const NO_FIRST_ADMIN: &str = "it waits until Prophet has added the first administrator";
 
 /// The users that a node knows.
 pub struct Access {
@@ -29,6 +31,8 @@ pub struct Access {
     wants_tokens: bool,
     /// Whether every client has access while there are no users.
     is_open: bool,
+    /// Whether the node's secret has the token of a first administrator, so that an empty list of users is transient.
+    expects_admin: bool,
     known: RwLock<Option<Arc<Users>>>,
     /// It has the reason why the users are not known yet.
     node: Arc<NodeStatus>,
@@ -49,7 +53,7 @@ struct Users {
 pub enum Caller {
     /// Any client, on a node that asks for no tokens.
     Anonymous,
-    /// The node has not joined its cluster yet, so it does not know the users; the reason.
+    /// The node does not know the users yet, or waits for the first administrator; the reason.
     TooEarly(Arc<str>),
     /// Without a valid token; the reason.
     Stranger(&'static str),
@@ -95,10 +99,16 @@ pub fn hash_digits(secret: &[u8]) -> String {
 impl Access {
     /// `users` are those that the node knew last, if it ever did.
     pub fn new(config: &SecurityConfig, users: Option<Vec<User>>) -> Access {
-        let is_open = config.ca_path.is_none() || config.client_cert_auth || config.insecure || !config.token_auth;
-        let known = RwLock::new(users.map(|users| Arc::new(Users::new(users))));
-        let clock = Box::new(|| Duration::MAX);
-        Access { wants_tokens: config.token_auth, is_open, known, node: Arc::default(), clock, stale: Notify::new() }
+        let expects_admin = config.first_admin.is_some();
+        Access {
+            wants_tokens: config.token_auth || expects_admin,
+            is_open: !config.has_tls() || config.client_cert_auth || config.insecure || !config.token_auth,
+            expects_admin,
+            known: RwLock::new(users.map(|users| Arc::new(Users::new(users)))),
+            node: Arc::default(),
+            clock: Box::new(|| Duration::MAX),
+            stale: Notify::new(),
+        }
     }
 
     /// For the node with this status and this wall clock.
@@ -109,6 +119,17 @@ impl Access {
     /// The reason why the node has not joined its cluster, until it has.
     pub fn reason_to_wait(&self) -> Option<Arc<str>> {
         self.known().is_none().then(|| self.node.why_not_joined())
+    }
+
+    /// The reason why a node that has joined its cluster serves no client yet: the first administrator is missing.
+    pub(crate) fn missing_admin(&self) -> Option<&'static str> {
+        let is_empty = || self.known().as_ref().is_some_and(|users| users.by_name.is_empty());
+        (self.expects_admin && is_empty()).then_some(NO_FIRST_ADMIN)
+    }
+
+    /// Whether this node knows that the cluster has users.
+    pub(crate) fn has_users(&self) -> bool {
+        self.known().as_ref().is_some_and(|users| !users.by_name.is_empty())
     }
 
     /// Takes over the users of the cluster.
@@ -139,6 +160,9 @@ impl Access {
     pub(crate) fn identify(&self, token: Option<&Token>) -> Caller {
         let known = self.known();
         let Some(users) = &*known else { return Caller::TooEarly(self.node.why_not_joined()) };
+        if users.by_name.is_empty() && self.expects_admin {
+            return Caller::TooEarly(NO_FIRST_ADMIN.into());
+        }
         if users.by_name.is_empty() && self.is_open {
             return Caller::Anonymous;
         }

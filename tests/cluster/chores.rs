@@ -10,10 +10,10 @@ use serde_json::Value;
 
 use crate::{
     keyspaces::{put, with_etcd},
-    members::three,
+    members::{three, three_with},
     security::{self, cert, matrixkv, section},
     support::{Answer, Folder, Line, Node, Plan, asked, ctl, done, next_host, single, wait, within},
-    users::add,
+    users::{TRUSTED, add},
 };
 
 /// `ctl` as the user with this token.
@@ -64,7 +64,7 @@ fn the_drain_of_a_dead_node_ends_when_its_replicas_are_rebuilt() {
 #[ignore = "long: run by `.ci/run`"]
 fn every_running_node_takes_a_new_token_at_once_and_the_old_one_for_its_time() {
     let folder = Folder::new();
-    let mut nodes = three(&folder);
+    let mut nodes = three_with(&folder, TRUSTED);
     let admin = add(None, &nodes[0], &["root", "--role", "admin"]);
     let first = add(Some(&admin), &nodes[0], &["shop", "--write", "shop/"]);
     assert!(nodes.iter().all(|node| may_write(&first, node, "shop/1")));
@@ -167,7 +167,7 @@ fn no_command_waits_after_a_refusal_that_cannot_change() {
 fn commands_wait_for_a_node_that_lacks_a_new_user_and_give_up_on_a_wrong_token() {
     needs_linux!();
     let folder = Folder::new();
-    let mut nodes = three(&folder);
+    let mut nodes = three_with(&folder, TRUSTED);
     let admin = add(None, &nodes[0], &["root", "--role", "admin"]);
     within("the last node has users", || nodes[2].get("k").status == 401);
     let behind = nodes.pop().unwrap().stop();

@@ -19,7 +19,7 @@ use crate::{
     keyspaces::{etcd_address, open_etcd_port, with_etcd},
     security::{self, cert, section},
     support::{Folder, Line, Node, PATIENCE, Plan, asked, done, next_host, signal, within},
-    users::add,
+    users::{TRUSTED, add},
     watch_http::send,
 };
 
@@ -299,6 +299,7 @@ fn a_login_keeps_its_keyspace_on_a_node_that_asks_for_no_tokens() {
     resumed.put("later", "").unwrap();
     assert_eq!(next_response().events.len(), 1);
 
+    add(None, &node, &["other", "--role", "admin"]);
     done(&node, &["user", "remove", "root"]);
     assert_eq!(resumed.keys(), Err(Status::INVALID_TOKEN));
 }
@@ -306,7 +307,7 @@ fn a_login_keeps_its_keyspace_on_a_node_that_asks_for_no_tokens() {
 #[test]
 fn a_login_gets_its_keyspace_from_a_node_that_has_not_heard_of_users() {
     let folder = Folder::new();
-    let first = with_etcd(&folder, "");
+    let first = with_etcd(&folder, TRUSTED);
     let second = open_etcd_port(Plan::store(&folder.0, &next_host(), &[&first.plan.host]));
     let token = add(None, &first, &["root", "--role", "admin"]);
     Client::login(&second, "root", &token).unwrap().put("own", "").unwrap();

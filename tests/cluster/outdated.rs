@@ -7,6 +7,7 @@ use crate::{
     members::{three_with_heartbeats, voters as members},
     stores::{id, shard_at, shards, store_of, voters},
     support::{Folder, Line, Node, Plan, asked, ctl, done, next_host, signal, within},
+    users::TRUSTED,
 };
 
 const HEARTBEATS: &str =
@@ -127,7 +128,8 @@ fn a_recovery_uses_a_store_that_the_last_member_never_knew() {
 #[ignore = "long: run by `.ci/run`"]
 fn a_recovery_keeps_users_that_the_last_member_never_knew() {
     let folder = Folder::new();
-    let [first, second, away] = three(&folder);
+    let nodes = three_with_heartbeats(&folder, &format!("{HEARTBEATS}{TRUSTED}"));
+    let [first, second, away] = nodes.try_into().unwrap_or_else(|_| unreachable!("there are three"));
     stop_moves(&first);
     let store = add_store(&folder, &first);
     let away = send_away(away);

@@ -17,8 +17,8 @@ use matrixkv::{
         },
     },
     types::{
-        CallId, ClusterId, Epoch, Incarnation, KeyRange, NodeToken, Peer, PeerRole, ReplicaId, Shard, ShardId,
-        ShardRoute, StoreId,
+        CallId, ClusterId, Epoch, Incarnation, KeyRange, NodeToken, Peer, PeerRole, ReplicaId, Role, Shard, ShardId,
+        ShardRoute, StoreId, User,
     },
     wire::{
         Body, DataReply, DataRequest, Envelope, Op, ProphetReply, ProphetRequest, Refusal, RefusalCause, Request,
@@ -26,7 +26,10 @@ use matrixkv::{
     },
 };
 
-use crate::support::{Folder, Line, asked, single};
+use crate::{
+    support::{Folder, Line, asked, done, single},
+    users::add,
+};
 
 /// A peer that has completed the handshake and nothing else.
 struct Stranger {
@@ -39,6 +42,10 @@ struct Stranger {
 impl Stranger {
     fn knock(address: &str, channel: Channel, cluster: ClusterId) -> Stranger {
         let own = Identity { cluster, node: NodeToken(77), store: StoreId::NONE, incarnation: Incarnation(1) };
+        Stranger::knock_as(own, address, channel)
+    }
+
+    fn knock_as(own: Identity, address: &str, channel: Channel) -> Stranger {
         let (mut line, mut words) = (Line::open(address), Vec::new());
         put_hello(&mut words, &Hello::new(own, channel));
         line.send(&words);
@@ -115,6 +122,39 @@ fn a_stranger_ends_neither_store_nor_prophet() {
     assert!(node.reads("k", "v") && node.writes("k", "w") && node.reads("k", "w"));
     assert_eq!(asked(&node, "/shards")["shards"].as_array().unwrap().len(), 1);
     node.stop();
+}
+
+/// A node tells its identity in its hello, so a stranger can claim to be of its cluster, or to be the node itself.
+#[test]
+fn a_single_node_with_users_serves_no_imitation_of_a_node() {
+    let folder = Folder::new();
+    let node = single(&folder, "");
+    assert!(node.writes("k", "private"));
+    let shard = ShardId(asked(&node, "/shards")["shards"][0]["shard-id"].as_u64().unwrap());
+    let scan =
+        Request::Data(DataRequest::new(shard, Epoch::FIRST, Duration::from_secs(5), Op::scan(KeyRange::all(), 9, 999)));
+    let own = Stranger::knock(&node.plan.address_at(20002), Channel::Client, ClusterId::NONE).host;
+    let other = Identity { node: NodeToken(77), store: StoreId(77), ..own };
+    let ask = |identity, port, channel, seq, request: &Request| {
+        Stranger::knock_as(identity, &node.plan.address_at(port), channel).ask(seq, request.clone())
+    };
+    let control = ask(other, 20002, Channel::Client, 1, &scan);
+    assert!(format!("{control:?}").contains("private"), "without users the key is served: {control:?}");
+
+    let admin = add(None, &node, &["root", "--role", "admin"]);
+    let put = Request::Prophet(ProphetRequest::PutUser(User::new("other".into(), [1; 32], Role::Admin, Vec::new())));
+    for identity in [other, own] {
+        assert_matches!(ask(identity, 20002, Channel::Client, 1 << 40, &scan), Response::Data(DataReply::Refused(_)));
+        let answer = ask(identity, 10001, Channel::Prophet, 1 << 41, &put);
+        assert_matches!(answer, Response::Prophet(ProphetReply::Later(why)) if why.contains("trusted-networks"));
+    }
+
+    // The node still reaches its own Prophet, also after a restart.
+    let mut node = node.stop().start();
+    node.wait_until_ready();
+    assert!(!done(&node, &["--token", &admin, "user", "list"]).contains("other"));
+    done(&node, &["--token", &admin, "split", "m"]);
+    assert_eq!(done(&node, &["--token", &admin, "get", "k"]).trim(), "private");
 }
 
 /// Each of its connections comes from another port, and the log folds only equal lines.

@@ -9,8 +9,11 @@ use std::{
 
 use crate::{
     redis,
-    support::{Folder, Line, Node, Plan, ctl, next_host, single, within},
+    support::{Folder, Line, Node, Plan, ctl, done, next_host, single, within},
 };
+
+/// The section with which several nodes without TLS may have users.
+pub const TRUSTED: &str = "[security]\ntrusted-networks = [\"127.0.0.0/8\"]";
 
 /// `ctl` as the user with this token: whether it was done, and its output.
 fn by(token: &str, node: &Node, arguments: &[&str]) -> (bool, String) {
@@ -184,7 +187,7 @@ fn the_console_of_a_removed_user_ends() {
 #[ignore = "long: run by `.ci/run`"]
 fn every_node_knows_the_users_and_remembers_them() {
     let folder = Folder::new();
-    let first = single(&folder, "");
+    let first = single(&folder, TRUSTED);
     let mut second = Plan::store(&folder.0, &next_host(), &[&first.plan.host]).start();
     second.wait_until_ready();
     assert!(first.writes("k", "v") && second.reads("k", "v"));
@@ -198,13 +201,79 @@ fn every_node_knows_the_users_and_remembers_them() {
     let second = plan.start();
     within("it is there", || std::net::TcpStream::connect(second.plan.address()).is_ok());
     assert_eq!(second.get("k").status, 401);
-    let lost = Plan { config: format!("{}\n[security]\ntoken-auth = false\n", first_plan.config), ..first_plan };
+    let lost = Plan { config: first_plan.config.replace("[security]", "[security]\ntoken-auth = false"), ..first_plan };
     let mut first = lost.start();
     first.wait_until_ready();
     within("an administrator without a token gets in where the configuration says so", || first.reads("k", "v"));
     let another = add(None, &first, &["root", "--role", "admin"]);
     within("the old token is replaced", || second.is_refusing(&admin) && by(&another, &second, &["get", "k"]).0);
     assert_token_is_not_stored(&second.plan.data(), &another);
+}
+
+fn assert_names_remedies(output: &str) {
+    assert!(output.contains("--secret") && output.contains("security.trusted-networks"), "{output}");
+}
+
+#[test]
+fn a_new_node_cannot_bypass_the_users_of_a_single_node() {
+    let folder = Folder::new();
+    let node = single(&folder, "");
+    assert!(node.writes("k", "private"));
+    let admin = add(None, &node, &["root", "--role", "admin"]);
+    let store = Plan::store(&folder.0, &next_host(), &[&node.plan.host]);
+    let member = Plan::member(&folder.0, &next_host(), &format!("http://{}:2380", node.plan.host), TRUSTED);
+    for newcomer in [&store, &member] {
+        assert_names_remedies(&newcomer.start_expecting_failure());
+    }
+
+    // The advice of the refusal helps.
+    let plan = node.stop();
+    let mut node = Plan { config: format!("{}\n{TRUSTED}", plan.config), ..plan }.start();
+    node.wait_until_ready();
+    let mut store = store.start();
+    store.wait_until_ready();
+    assert!(store.get("k").status == 401 && by(&admin, &store, &["get", "k"]).1.contains("private"));
+}
+
+#[test]
+fn several_nodes_on_an_untrusted_network_get_users_only_by_a_restore() {
+    let folder = Folder::new();
+    let (old, first) = (single(&folder, ""), single(&folder, ""));
+    let mut second = Plan::store(&folder.0, &next_host(), &[&first.plan.host]).start();
+    second.wait_until_ready();
+    let (code, _, error) = ctl(&second, &["user", "add", "root", "--role", "admin"]);
+    assert_eq!(code, 1, "{error}");
+    assert_names_remedies(&error);
+
+    assert!(old.writes("k", "private"));
+    let (admin, backup) =
+        (add(None, &old, &["root", "--role", "admin"]), folder.0.join("backup").display().to_string());
+    done(&old, &["--token", &admin, "backup", &backup]);
+    // An earlier restore has ended before it could remove its user, and has printed the token.
+    let restorer = add(None, &first, &["matrixkv-restore", "--role", "admin"]);
+    done(&first, &["--token", &restorer, "restore", &backup]);
+    assert!(second.get("k").status == 401 && by(&admin, &second, &["get", "k"]).1.contains("private"));
+    assert!(!by(&admin, &first, &["user", "list"]).1.contains("matrixkv-restore"));
+    within("status has the advice", || by(&admin, &first, &["status"]).1.contains("Before you add a node"));
+}
+
+#[test]
+fn the_last_user_stays() {
+    let folder = Folder::new();
+    let (node, other) = (single(&folder, ""), single(&folder, ""));
+    let admin = add(None, &node, &["root", "--role", "admin"]);
+    let (is_done, output) = by(&admin, &node, &["user", "remove", "root"]);
+    assert!(!is_done && output.contains("last user"), "{output}");
+    assert_eq!(node.get("k").status, 401);
+
+    // A restore removes the user of that name, so it must not be the only one that protects the keys.
+    let restorer = add(Some(&admin), &node, &["matrixkv-restore", "--role", "admin"]);
+    let backup = folder.0.join("backup").display().to_string();
+    for command in [&["user", "remove", "root"][..], &["set", "k", "private"], &["backup", &backup]] {
+        assert!(by(&restorer, &node, command).0, "{command:?}");
+    }
+    let (code, _, error) = ctl(&other, &["restore", &backup]);
+    assert!(code == 1 && error.contains("open to every client") && other.has_nothing_at("k"), "{error}");
 }
 
 impl Node {

@@ -35,6 +35,8 @@ bugs! {
     ReadWithoutQuorum = "read-without-quorum",
     /// A node that starts lets every client in, until Prophet sends it the users.
     ForgetUsers = "forget-users",
+    /// Prophet admits a new node to a cluster that has users, although it does not trust the network.
+    AdmitAnyNode = "admit-any-node",
     /// A follower answers reads without asking its leader for a read index.
     ReadWithoutLeader = "read-without-leader",
     /// Term and vote are not written.
@@ -169,6 +171,8 @@ bugs! {
     ExpireNewer = "expire-newer-value",
     /// A copy of a write changes the key again.
     ForgetWriteIds = "forget-write-ids",
+    /// A changed request with the same `Idempotency-Key` counts as a new write.
+    AcceptChangedRetry = "accept-changed-retry",
     /// A deleted key does not remember its writes.
     ForgetIdsOfDeleted = "forget-write-ids-on-delete",
     /// The followers of a killed leader wait for their election time-out.
@@ -425,6 +429,8 @@ bugs! {
     SendAllAppends = "send-all-appends",
     /// A tool repeats its writes through other nodes without a client session.
     RestoreWithoutSession = "restore-without-session",
+    /// A restored cluster hands out the versions of the backup's cluster again.
+    RestoreRepeatsVersions = "restore-repeats-versions",
     /// Prophet removes a voter without which the shard has no live majority.
     RemoveNeededVoter = "remove-needed-voter",
     /// Prophet removes a store without which a shard has no live majority.

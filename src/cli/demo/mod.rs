@@ -311,6 +311,7 @@ fn config_text(folder: &Path, number: u16, etcd_port: Option<u16>) -> String {
     format!(
         "# Written by `matrixkv demo`.\naddr-raft = \"127.0.0.1:{}\"\naddr-client = \"127.0.0.1:{}\"\ndir-data = {:?}\n\
          # Of the disk, so that one that is mostly full takes replicas as well.\ncapacity = \"1GB\"\n\n\
+         # So that the cluster can get users without TLS.\n[security]\ntrusted-networks = [\"127.0.0.0/8\"]\n\n\
          [redis]\naddr = \"127.0.0.1:{}\"\n\n{etcd}\
          [replication]\nmax-peer-down-time = \"15s\"\n\n[prophet.schedule]\nmax-container-down-time = \"10s\"\n\n\
          [prophet]\nname = \"node{number}\"\nfounding-wait = \"1s\"\n{member}",

@@ -162,6 +162,10 @@ pub struct ProphetConfig {
     pub store_heartbeat: Duration,
     /// Interval between heartbeats of a shard. Down-times may demand a shorter one.
     pub shard_heartbeat: Duration,
+    /// Whether only the cluster's own nodes can reach the ports between nodes, by TLS or by the administrator's word.
+    pub trusts_peers: bool,
+    /// The hash of the token of the administrator to add while the cluster has no user.
+    pub first_admin: Option<[u8; 32]>,
 }
 
 impl ProphetConfig {
@@ -180,6 +184,8 @@ impl ProphetConfig {
             initial_split_keys: config.prophet.initial_split_keys.iter().map(|key| key.as_bytes().to_vec()).collect(),
             store_heartbeat: config.replication.store_heartbeat_duration,
             shard_heartbeat: config.replication.shard_heartbeat_duration,
+            trusts_peers: config.security.trusts_peers(),
+            first_admin: config.security.first_admin,
         }
     }
 }

@@ -8,6 +8,7 @@
 
 use super::{
     MetaMachine, Prophet, Send, Ticket, Waiting,
+    access::Entry,
     meta::{Command, too_old},
 };
 use crate::{
@@ -52,6 +53,12 @@ impl Prophet {
         }
         if meta.is_folder_removed(member.node) {
             return Some(JoinReply::removed());
+        }
+        // Before a member of the same name is replaced, so that a refused node removes nobody.
+        match self.check_entry(meta, member.node) {
+            Entry::Allowed => {}
+            Entry::Later => return Some(JoinReply::Later("the cluster may be getting its first user".into())),
+            Entry::Refused(why) => return Some(JoinReply::Refused(why)),
         }
         let members = meta.members();
         if let Some(known) = members.iter().find(|known| known.name == member.name) {

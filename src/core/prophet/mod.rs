@@ -10,9 +10,10 @@
 //! - each order names the epoch on which it was decided, so that a late order or one of an old leader is void;
 //! - nothing is destroyed because Prophet does not know it;
 //! - every removal of a voter or a store passes the guard in `guard.rs`;
-//! - decisions follow the settings of the cluster and never the leader's own file;
+//! - decisions follow the settings of the cluster and never the leader's own file, except for the [`access`] rules;
 //! - the view starts empty with each leader, and nothing is moved before most stores have reported.
 
+mod access;
 mod activity;
 mod addresses;
 mod admin;
@@ -84,6 +85,8 @@ enum Waiting {
     Join(Ticket, MemberInfo),
     Ids,
     Admin(Ticket),
+    /// A user is added, replaced or removed. The first administrator has no ticket.
+    UserChange(Option<Ticket>),
     /// The removal of a member, and the administrator who asked for it, if one did.
     Removal(Option<Ticket>, MemberInfo),
     /// Prophet proposed it by itself.
@@ -185,6 +188,8 @@ impl Prophet {
         self.now = self.now.max(now);
         // The only voter leads from the moment at which it is opened.
         self.notice_leadership();
+        // Before the input, so that no request for another first user can overtake it.
+        self.add_first_admin();
         match input {
             Input::Tick => self.tick(),
             Input::Raft { cluster, from, message } => self.step_raft(cluster, from, message),
@@ -368,8 +373,8 @@ impl Prophet {
     fn answer(&mut self, token: u64, outcome: Outcome<Reply>) -> Option<Send> {
         let waiting = self.waiting.remove(&token)?;
         match waiting {
-            Waiting::NoRequest | Waiting::Unknown(..) | Waiting::Question(..) => None,
-            Waiting::Admin(ticket) => {
+            Waiting::NoRequest | Waiting::UserChange(None) | Waiting::Unknown(..) | Waiting::Question(..) => None,
+            Waiting::Admin(ticket) | Waiting::UserChange(Some(ticket)) => {
                 let reply = match outcome {
                     Outcome::Applied(Reply::Done) => {
                         let stamp = self.meta()?.next_id();

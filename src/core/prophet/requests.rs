@@ -1,6 +1,6 @@
 //! Requests of stores and routers. Only the leader answers; other members name the leader.
 
-use super::{Command, Prophet, Send, Ticket, Waiting, meta::too_old, recovery::given_up};
+use super::{Command, Prophet, Send, Ticket, Waiting, access::Entry, meta::too_old, recovery::given_up};
 use crate::{
     config::ClusterSettings,
     log, planted,
@@ -77,8 +77,8 @@ impl Prophet {
                 Ok(lines) => ProphetReply::Explained(lines),
                 Err(why) => self.unreported(shard).map_or(ProphetReply::Refused(why), ProphetReply::Later),
             },
-            ProphetRequest::PutUser(user) => return self.change_users(ticket, &Command::PutUser(user)),
-            ProphetRequest::RemoveUser(name) => return self.change_users(ticket, &Command::RemoveUser(name)),
+            ProphetRequest::PutUser(user) => return self.put_user(ticket, user),
+            ProphetRequest::RemoveUser(name) => return self.remove_user(ticket, name),
             ProphetRequest::EditUser(name, edit) => {
                 return self.propose_since(ClusterVersion::USER_EDITS, ticket, &Command::EditUser(name, edit));
             }
@@ -87,6 +87,10 @@ impl Prophet {
             }
             ProphetRequest::NotePoint(time) => {
                 return self.propose_since(ClusterVersion::POINTS, ticket, &Command::NotePoint(time));
+            }
+            ProphetRequest::RaiseGeneration(generation) => {
+                let command = Command::RaiseGeneration(generation);
+                return self.propose_since(ClusterVersion::SAFE_DEFAULTS, ticket, &command);
             }
             ProphetRequest::LastPoint => ProphetReply::LastBackup(self.meta()?.last_point()),
             ProphetRequest::LastBackup => ProphetReply::LastBackup(self.meta()?.last_backup()),
@@ -99,14 +103,6 @@ impl Prophet {
         })
     }
 
-    /// `None` if the answer follows when the change is decided.
-    fn change_users(&mut self, ticket: Ticket, command: &Command) -> Option<ProphetReply> {
-        if self.meta()?.version() < ClusterVersion::USERS {
-            return Some(ProphetReply::Refused("some nodes run a build that knows no users".into()));
-        }
-        self.propose_for_admin(ticket, command)
-    }
-
     /// As [`Self::propose_for_admin`], for a command that members can read only from `version` on.
     fn propose_since(&mut self, version: ClusterVersion, ticket: Ticket, command: &Command) -> Option<ProphetReply> {
         if self.meta()?.version() < version {
@@ -117,7 +113,12 @@ impl Prophet {
 
     /// `None` if the answer follows when the command is decided.
     pub(super) fn propose_for_admin(&mut self, ticket: Ticket, command: &Command) -> Option<ProphetReply> {
-        let taken = self.propose(Waiting::Admin(ticket), command);
+        self.propose_or_postpone(Waiting::Admin(ticket), command)
+    }
+
+    /// `None` if `command` is proposed, or else the reply that tells its sender to try again.
+    pub(super) fn propose_or_postpone(&mut self, waiting: Waiting, command: &Command) -> Option<ProphetReply> {
+        let taken = self.propose(waiting, command);
         (!taken).then(|| ProphetReply::Later("Prophet takes no proposals just now".into()))
     }
 
@@ -130,6 +131,12 @@ impl Prophet {
         if let Some(known) = meta.store_of(node) {
             let (cluster, version) = (meta.cluster(), meta.version());
             return Some(ProphetReply::Registered { cluster, store: known.id, version });
+        }
+        match self.check_entry(meta, node) {
+            Entry::Allowed => {}
+            // The node asks again.
+            Entry::Later => return Some(ProphetReply::NotLeader(self.leader_rpc())),
+            Entry::Refused(why) => return Some(ProphetReply::Refused(why)),
         }
         let clash = meta.stores().values().find(|known| known.raft_address == info.raft_address);
         if let Some(known) = clash {

@@ -10,7 +10,7 @@ use super::{
     keyspaces::{Keyspace, Keyspaces},
     layout::Layout,
     load::{Present, Sums, Tries, write_pairs},
-    metadata::Administrator,
+    metadata::{Administrator, RESTORER},
     pairs::Pairs,
     parts::Backup,
     restore_keyspaces::Restoring,
@@ -62,7 +62,7 @@ struct Target {
     is_new: bool,
     /// Its users, if the backup has users to add.
     present: Vec<User>,
-    /// Whether it takes any token, and will not after the restore.
+    /// Whether the restore gives it its first users. It has none so far, or only that of an earlier restore.
     must_protect: bool,
 }
 
@@ -73,7 +73,8 @@ impl Target {
         let has_users =
             backup.lacks_users || backup.metadata.as_ref().is_some_and(|metadata| !metadata.users.is_empty());
         let present = if is_new && has_users { tool.get::<Users>("/users").await?.users } else { Vec::new() };
-        Ok(Target { is_new, must_protect: is_new && has_users && present.is_empty(), present })
+        let must_protect = is_new && has_users && present.iter().all(|user| user.name == RESTORER);
+        Ok(Target { is_new, present, must_protect })
     }
 }
 
@@ -116,13 +117,22 @@ pub async fn restore<E: Env>(
                    to every client: add an administrator first (`ctl user add NAME --role admin`)";
         return Err(why.into());
     }
+    if must_protect && metadata.is_some_and(|metadata| metadata.users.iter().all(|user| user.name == RESTORER)) {
+        return Err(format!(
+            "the only user of the backup is {RESTORER}, which is not restored. Its keys would be open to every client: \
+             add an administrator first (`ctl user add NAME --role admin`)"
+        ));
+    }
     let (gets_users, gets_settings) = (is_new && !has_keys || must_protect, is_new && !has_keys);
     if backup.metadata.is_some() && !gets_settings {
         let kept = if gets_users { "settings" } else { "users and settings" };
         admin.notes.push(format!("the cluster keeps its {kept}, since it is in use"));
     }
 
-    if must_protect {
+    if is_new {
+        admin.skip_versions(backup.metadata.as_ref().map_or(0, |metadata| metadata.generation)).await?;
+    }
+    if must_protect && present.is_empty() {
         admin.protect(nodes, &token).await?;
     }
     let tool = admin.tool.clone();

@@ -59,6 +59,9 @@ impl<E: Env> Front<E> {
         if let Some((trouble, why)) = checks[0].trouble.as_mut().zip(self.access.reason_to_wait()) {
             *trouble += &format!(": {why}");
         }
+        if let Some(why) = self.access.missing_admin() {
+            checks.push(Check { name: "users", is_needed: true, trouble: Some(why.into()) });
+        }
         if is_ready(&checks) {
             checks.push(self.router.check_service().await);
         }

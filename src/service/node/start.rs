@@ -25,7 +25,7 @@ use super::{
     },
     driver::mailbox::{Mailbox, ProphetMailbox, StoreMailbox},
     first_clients,
-    inbound::{admission::Gate, dedup::Dedup, dispatch::Dispatcher, forward::Forwarder},
+    inbound::{admission::Gate, dedup::Dedup, dispatch::Dispatcher, forward::Forwarder, seal::Seal},
     join::{copies, forming, mistakes, moves, peer_list, peers::Peers, prophet::ProphetTask, restore},
     monitor::{
         checkup::{self, Checkups},
@@ -164,6 +164,9 @@ impl<E: Env> Node<E> {
         router.node().upgrade.begin(build, config.hold_upgrade);
         let is_forming = folder.is_forming;
         if is_forming {
+            if config.waits_for_replicas {
+                router.node().refuse_reads_too(env.now());
+            }
             router.node().refuse_writes(forming::NOT_JOINED);
         }
         let (own_versions, asked) = (folder.record.versions.clone(), Raise::new());
@@ -171,6 +174,7 @@ impl<E: Env> Node<E> {
         let access = Access::new(&config.security, folder.known_users());
         let access = Arc::new(access.of(router.node().clone(), move || clock.unix_time()));
         let metrics = Arc::<Metrics>::default();
+        let browsers = port::BrowserGuard::new(&config, Some(access.clone()));
         let services = Services::new(router.clone(), &config.limits, access.clone(), metrics.clone(), stop.clone());
         let issuers = services.watches.issuers.clone();
         issuers.set_own(own_versions.iter().map(|own| Issuer::of(folder.record.node, own.incarnation)).collect());
@@ -199,7 +203,7 @@ impl<E: Env> Node<E> {
         if let Some(users) = access.users() {
             context.env.observe(&Fact::UsersKnown { hash: User::hash_all(&users) });
         }
-        let users = Users::new(context.clone(), access, policy);
+        let users = Users::new(context.clone(), access.clone(), policy);
         let moved = moves::begin(&context, &folder).await?;
         sampler::start(&context);
         let (contact, contacted) = watch::channel(None);
@@ -217,6 +221,15 @@ impl<E: Env> Node<E> {
                 client.first_info(folder.record.store, folder.record.version),
             )?)
         };
+        let seal = Seal {
+            trusts_peers: context.config.security.trusts_peers(),
+            node: context.identity.get().node,
+            access,
+            address_book: address_book.clone(),
+            discovered: discovered.clone(),
+        };
+        let seal_of_calls = seal.clone();
+        rpc.call_prophet_locally_while(move || seal_of_calls.is_on());
         let (env, limits) = (context.env.clone(), context.config.limits.clone());
         let (transactions, watches) = (services.transactions.clone(), services.watches.clone());
         let front = Front::over(env, services, &limits);
@@ -238,6 +251,7 @@ impl<E: Env> Node<E> {
             cursors: cursors.clone(),
             contact,
             gate: Gate::new(context.clone(), issuers),
+            seal,
             dedup: Dedup::default(),
             forwarder: Forwarder::new(context.clone()),
             layer: layer.clone(),
@@ -285,6 +299,7 @@ impl<E: Env> Node<E> {
             limits,
             status: context.status().clone(),
             metrics: context.metrics.clone(),
+            browsers,
             stop: stop.clone(),
         };
         if let Some(port) = monitor_port {
@@ -312,7 +327,7 @@ impl<E: Env> Node<E> {
             // The task that stops the node may have given up.
             let _ = done.send(()).await;
         });
-        let scheme = if context.config.security.ca_path.is_some() { "https" } else { "http" };
+        let scheme = if context.config.security.has_tls() { "https" } else { "http" };
         let console = format!("{scheme}://{}/ui/", context.config.console_address().unwrap_or(http_address));
         context.env.spawn("first ready", log_when_ready(context.env.clone(), context.router.clone(), console));
         Ok(Node { context, store, prophet, disk_state, served, discovered, layer })
@@ -390,8 +405,8 @@ async fn serve_discovery<E: Env>(
     let node = context.clone();
     let members = move || moves::without_old_addresses(&node, discovered.borrow().clone());
     let app = http::discovery(members, move || peer_list::standing(&own, had_cluster));
-    let (address, limits) = (context.config.client_url_bind_address(), context.config.limits.clone());
-    let served = port::serve_tool(&context.env, &address, app, limits, stop).await;
+    let address = context.config.client_url_bind_address();
+    let served = port::serve_tool(&context.env, &address, app, &context.config, stop).await;
     context.env.spawn("discovery", served.map_err(|error| NodeError::Start(error.to_string()))?);
     Ok(())
 }

@@ -4,7 +4,7 @@ use std::{
     collections::BTreeMap,
     pin::pin,
     sync::{
-        Arc, Mutex,
+        Arc, Mutex, OnceLock,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -40,6 +40,8 @@ pub struct LocalCall {
 
 type Answer = oneshot::Sender<Result<Response, CallError>>;
 
+type Condition = Box<dyn Fn() -> bool + Send + Sync>;
+
 /// A call without an answer.
 struct Open {
     channel: Channel,
@@ -66,6 +68,8 @@ pub struct Rpc<E: Env> {
     network: Restricted<E::Network>,
     own_address: String,
     local: mpsc::Sender<LocalCall>,
+    /// Whether calls to Prophet go to `local` too.
+    is_prophet_local: Arc<OnceLock<Condition>>,
     pending: Arc<Mutex<Pending>>,
     next: Arc<AtomicU64>,
     /// In microseconds.
@@ -103,7 +107,21 @@ impl<E: Env> Rpc<E> {
     /// `own_address` is this node's client address. Calls to it go to `local`.
     pub fn new(env: E, network: Restricted<E::Network>, own_address: String, local: mpsc::Sender<LocalCall>) -> Rpc<E> {
         let (pending, next) = (Arc::default(), Arc::new(AtomicU64::new(1)));
-        Rpc { env, network, own_address, local, pending, next, longest_round_trip: Arc::default() }
+        let (is_prophet_local, longest_round_trip) = Default::default();
+        Rpc { env, network, own_address, local, is_prophet_local, pending, next, longest_round_trip }
+    }
+
+    /// Sends calls to Prophet to this node's own member, without the network, whenever `condition` holds.
+    pub(crate) fn call_prophet_locally_while(&self, condition: impl Fn() -> bool + Send + Sync + 'static) {
+        assert!(self.is_prophet_local.set(Box::new(condition)).is_ok(), "the condition is set once");
+    }
+
+    fn is_local(&self, channel: Channel, address: &str) -> bool {
+        match channel {
+            Channel::Client => self.is_own(address),
+            Channel::Prophet => self.is_prophet_local.get().is_some_and(|condition| condition()),
+            _ => false,
+        }
     }
 
     /// The node's own client address.
@@ -143,7 +161,7 @@ impl<E: Env> Rpc<E> {
         buggify!(E, Detours, "rpc-refused", return Err(CallError::NotSent));
         buggify!(E, Retries, "rpc-postponed", |pause| return Err(self.postpone(pause, channel, address, request)));
         let end = pin!(end);
-        if channel == Channel::Client && address == self.own_address {
+        if self.is_local(channel, address) {
             let (reply, replied) = oneshot::channel();
             self.local.try_send(LocalCall { request, reply }).map_err(|_| CallError::NotSent)?;
             return match select(replied, end).await {

@@ -44,6 +44,7 @@ fn config() -> ProphetConfig {
         initial_split_keys: vec![b"m".to_vec()],
         store_heartbeat: HEARTBEAT,
         shard_heartbeat: Duration::from_secs(2),
+        trusts_peers: true,
         ..ProphetConfig::new(&Config::default())
     }
 }

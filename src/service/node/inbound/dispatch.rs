@@ -9,6 +9,7 @@ use super::{
     admission::{Gate, Message},
     dedup::{Dedup, Origin},
     forward::Forwarder,
+    seal::Seal,
 };
 use crate::{
     env::{Channel, Env, Identity, Network, NetworkEvent, Sender, Via},
@@ -36,6 +37,10 @@ use crate::{
     },
 };
 
+/// The refusal of a [sealed](super::seal) node.
+const SEALED: &str = "this single node has users and no TLS, and takes no requests of other nodes without --secret or \
+                      security.trusted-networks";
+
 /// Whether a node that belongs to no cluster yet may send this.
 fn may_newcomer_send(body: &Body) -> bool {
     let Body::Request { request, .. } = body else { return matches!(body, Body::Response { .. }) };
@@ -56,6 +61,7 @@ pub(in crate::node) struct Dispatcher<E: Env> {
     pub cursors: Arc<Cursors>,
     pub contact: watch::Sender<Option<Identity>>,
     pub gate: Gate<E>,
+    pub seal: Seal,
     /// The data requests that came from other nodes, and the requests to forward.
     pub dedup: Dedup,
     pub forwarder: Forwarder<E>,
@@ -153,6 +159,10 @@ impl<E: Env> Dispatcher<E> {
         if sender.identity.cluster.is_none() && !may_newcomer_send(&body) {
             return self.refuse(&via, body, "the asking node is in no cluster yet: it may only join and register");
         }
+        // A sealed node does not call itself over the network. Admission would obey an impostor that tells it to exit.
+        if sender.identity.node == self.seal.node && matches!(via, Via::Accepted(_)) && self.seal.is_on() {
+            return self.refuse(&via, body, SEALED);
+        }
         // A store remembers the requests of a limited number of nodes. Nodes without a store could use that up.
         let is_remembered = || {
             matches!(
@@ -181,6 +191,10 @@ impl<E: Env> Dispatcher<E> {
 
     /// Passes on a message that admission has let through.
     fn deliver(&mut self, channel: Channel, sender: Sender, via: Via, body: Body) {
+        // After admission, which must still tell a store that was given up to exit.
+        if !may_newcomer_send(&body) && self.seal.is_on() {
+            return self.refuse(&via, body, SEALED);
+        }
         moves::hear(self.context.network.allowed(), &sender.identity, &via, &body);
         match (channel, body) {
             // A full inbox drops raft messages. raft sends them again.
@@ -445,9 +459,9 @@ impl<E: Env> Dispatcher<E> {
             Request::Routes => drop(reply.send(self.routes())),
             Request::Disk(request) => self.disk_requests.ask(ReplyTo::Local(reply), request),
             Request::Checkup => self.checkups.ask(ReplyTo::Local(reply)),
-            Request::Prophet(_) | Request::ProphetFor { .. } | Request::Join(_) => {
-                unreachable!("requests for Prophet go to Prophet's addresses")
-            }
+            Request::Prophet(request) => self.queue_in_prophet(ReplyTo::Local(reply), self.seal.node, request),
+            Request::ProphetFor { node, request } => self.queue_in_prophet(ReplyTo::Local(reply), node, request),
+            Request::Join(_) => unreachable!("requests to join go to the peer addresses of members"),
             // Another node may ask this one to forward to itself, where a name leads to the wrong node.
             Request::Ping => drop(reply.send(self.context.router.answer_ping())),
             Request::Forward(_) => unreachable!("a node forwards nothing through itself"),

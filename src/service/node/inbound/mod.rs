@@ -4,3 +4,4 @@ pub(super) mod admission;
 pub(super) mod dedup;
 pub(super) mod dispatch;
 pub(super) mod forward;
+pub(super) mod seal;

@@ -25,6 +25,7 @@ use crate::{
         NodeError,
         context::Context,
         data::folder::{save_policy, save_users},
+        join::mistakes,
     },
     planted,
     probe::probe,
@@ -34,6 +35,12 @@ use crate::{
 
 /// The interval at which Prophet is asked whether the users have changed.
 const INTERVAL: Duration = Duration::from_secs(5);
+/// The same while the node serves no client because the first administrator is missing.
+const FIRST_ADMIN_INTERVAL: Duration = Duration::from_millis(100);
+
+const UNTRUSTED: &str = "the cluster has users and several nodes, but neither TLS nor security.trusted-networks, so it \
+    refuses new nodes and new data directories. Before you add a node or replace a disk, start all nodes with --secret, \
+    or set that key on all nodes";
 
 pub(in crate::node) struct Users<E: Env> {
     context: Arc<Context<E>>,
@@ -80,8 +87,17 @@ impl<E: Env> Users<E> {
         loop {
             let version = self.context.address_book().version;
             self.learn(version).await?;
-            within(&self.context.env, INTERVAL, self.access.stale.notified()).await;
+            self.report_untrusted_network();
+            let interval = if self.access.missing_admin().is_some() { FIRST_ADMIN_INTERVAL } else { INTERVAL };
+            within(&self.context.env, interval, self.access.stale.notified()).await;
         }
+    }
+
+    /// Tells `ctl status` if Prophet would refuse a new node. A cluster gets there by an upgrade or by a restore.
+    fn report_untrusted_network(&self) {
+        let stores = self.context.address_book().stores.values().filter(|store| !store.state.is_gone()).count();
+        let is_untrusted = stores > 1 && self.access.has_users() && !self.context.config.security.trusts_peers();
+        mistakes::doubt(&self.context, "trusted networks", is_untrusted.then_some(UNTRUSTED));
     }
 
     /// Puts the settings of this node's policy into `orders`. The answer to a heartbeat may come from a deposed leader, so

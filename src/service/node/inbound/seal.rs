@@ -1,0 +1,40 @@
+//! Closes the ports between nodes of a single node that has users, but neither TLS nor a trusted network.
+//!
+//! Prophet admits no second node to such a cluster. But nothing authenticates a hello, so any program could claim to be a
+//! store of the cluster, or this very node, and then read keys without a token. A *sealed* node therefore takes only
+//! requests to join, which Prophet refuses with its advice, and calls its own Prophet without the network.
+
+use std::sync::{Arc, Mutex};
+
+use tokio::sync::watch;
+
+use crate::{
+    access::Access,
+    mutex::lock,
+    router::{AddressBook, Discovery},
+    types::NodeToken,
+};
+
+/// The state that decides whether the node is sealed.
+#[derive(Clone)]
+pub(in crate::node) struct Seal {
+    pub trusts_peers: bool,
+    pub node: NodeToken,
+    pub access: Arc<Access>,
+    pub address_book: Arc<Mutex<AddressBook>>,
+    /// The members in this node's replica of Prophet, which may be ahead of the address book.
+    pub discovered: watch::Receiver<Discovery>,
+}
+
+impl Seal {
+    /// Whether the node is sealed now.
+    pub fn is_on(&self) -> bool {
+        if self.trusts_peers || !self.access.has_users() {
+            return false;
+        }
+        let book = lock(&self.address_book);
+        !book.members.is_empty()
+            && book.stores.values().all(|store| store.node == self.node || store.state.is_gone())
+            && book.members.iter().chain(&self.discovered.borrow().members).all(|member| member.node == self.node)
+    }
+}
