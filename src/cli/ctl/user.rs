@@ -1,27 +1,36 @@
 //! `ctl user`: users and their tokens. A token is made here, and the cluster gets its hash alone.
 
-use std::time::Duration;
+use std::{fs, path::PathBuf, time::Duration};
 
 use base64::{Engine as _, prelude::BASE64_URL_SAFE_NO_PAD};
 use clap::{Args, Subcommand, ValueEnum};
 use ring::rand::{SecureRandom, SystemRandom};
+use serde::de::IgnoredAny;
 use serde_json::json;
 
-use super::{End, ask, decode, operate::refused, print_answer, print_done, show, waiting::look};
+use super::{
+    End, ask, decode,
+    operate::refused,
+    print_answer, print_done, show,
+    waiting::{Progress, look, refused_handshake},
+};
 use crate::{
     api::{
         keyspaces::{Keyspace, Keyspaces},
-        users::{Change, Rights, Role, User, UserChanged, Users},
+        users::{Change, Rights, Role, User, UserChanged, Users, is_shared_keyspace},
     },
     cli::{out, values},
     client::http::{Answer, RequestError},
-    env::Env,
+    env::{Env, real::TlsFiles, within},
     front::hash_digits,
-    text::printable,
+    text::{expand_home, printable},
 };
 
 /// Bytes of a token.
 const TOKEN_BYTES: usize = 32;
+/// The time for which `add` waits for a new cluster, and the interval at which it checks.
+const FORMING_TIMEOUT: Duration = Duration::from_secs(60);
+const FORMING_POLL: Duration = Duration::from_millis(200);
 
 /// The commands about users.
 #[derive(Debug, Subcommand)]
@@ -40,13 +49,16 @@ pub enum UserCommand {
         /// The role of the user
         #[arg(long, value_enum, default_value_t)]
         role: RoleArg,
-        /// For etcd's API, share the keyspace NAME of `ctl etcd list` instead of having a separate one. Any --write
-        /// allows writing the whole keyspace
+        /// For etcd's API, share the keyspace NAME of `ctl etcd list` instead of having a separate one. --read and
+        /// --write then apply to the keys of that keyspace too
         #[arg(long, value_name = "NAME")]
         keyspace: Option<String>,
         /// Allow `ctl backup`. The user can then read all keys and the state of the cluster, and still changes nothing
         #[arg(long)]
         backup: bool,
+        /// Also write the CA certificates of --secret or --ca to FILE, for the clients of this user
+        #[arg(long, value_name = "FILE")]
+        save_ca: Option<PathBuf>,
     },
     /// Give a user a new token, and print it. The user keeps its rights, and its old token for a while
     Rotate {
@@ -62,11 +74,47 @@ pub enum UserCommand {
     Revoke(RightsArgs),
     /// Show all users
     List,
-    /// Remove a user, with all its tokens
+    /// Remove a user, with all its tokens. The last user cannot be removed
     Remove {
         /// Its name.
         name: String,
     },
+}
+
+impl UserCommand {
+    /// Carries out `--save-ca`. It comes before the command, whose token would be shown only once.
+    pub(super) fn save_ca(&self, tls: Option<&TlsFiles>) -> Result<(), String> {
+        let UserCommand::Add { save_ca: Some(path), .. } = self else { return Ok(()) };
+        let certificates = tls.ok_or("--save-ca needs --secret or --ca")?.ca_pem()?;
+        let path = expand_home(path);
+        // The path may be that of the secret itself.
+        if path.is_file() && fs::read_to_string(&path).is_ok_and(|text| text.contains("PRIVATE KEY")) {
+            return Err(format!("--save-ca: {} has a private key, and is not replaced", path.display()));
+        }
+        fs::write(&path, certificates).map_err(|error| format!("--save-ca: {}: {error}", path.display()))
+    }
+}
+
+/// Waits until a cluster that was just started can take a user, or until waiting cannot help. The command that follows
+/// reports any trouble that is left.
+pub(super) async fn wait_for_cluster<E: Env>(env: &E, nodes: &[String]) {
+    let mut progress = Progress::new(env.now());
+    let formed = async {
+        loop {
+            let seen = match look::<E, Users>(env, nodes, "/users").await {
+                Ok(_) => look::<E, IgnoredAny>(env, nodes, "/ready").await,
+                Err(unseen) => Err(unseen),
+            };
+            match seen {
+                Err(unseen) if !unseen.is_denied && refused_handshake(env, nodes).await.is_none() => {
+                    progress.report(env.now(), &unseen.why);
+                }
+                _ => return,
+            }
+            env.sleep(FORMING_POLL).await;
+        }
+    };
+    within(env, FORMING_TIMEOUT, formed).await;
 }
 
 /// The options of `grant` and `revoke`.
@@ -129,8 +177,10 @@ pub(super) async fn run<E: Env>(env: &E, nodes: &[String], command: UserCommand)
             let done = format!("{name} is removed");
             print_done(send(env, nodes, Change::Remove { name }).await, done)
         }
-        UserCommand::Add { name, read, write, role, keyspace, backup } => {
-            let user = User { name, role: role.into(), read, write, keyspace, backup, old_tokens_end: None };
+        UserCommand::Add { name, read, write, role, keyspace, backup, save_ca: _ } => {
+            let prefixes_apply = is_shared_keyspace(&name, keyspace.as_deref());
+            let role = role.into();
+            let user = User { name, role, read, write, keyspace, prefixes_apply, backup, old_tokens_end: None };
             add(env, nodes, user).await
         }
         UserCommand::Rotate { name, keep_old } => {
@@ -165,9 +215,16 @@ async fn add<E: Env>(env: &E, nodes: &[String], user: User) -> End {
         warn_of_empty_keyspace(env, nodes, &name, keyspace.as_deref()).await;
     }
     let before = find(env, nodes, &name).await;
-    let put = |token_hash| Change::Put { name, token_hash, role, read, write, keyspace, backup };
+    // Although it is the default: a node of an older build refuses the field, instead of giving the whole keyspace.
+    let prefixes_apply = user.prefixes_apply.then_some(true);
+    let put = |token_hash| Change::Put { name, token_hash, role, read, write, keyspace, prefixes_apply, backup };
     let end = issue_token(env, nodes, &user.name, put).await;
-    if let Some(User { name, role, read, write, backup, .. }) = before.filter(|_| end != End::NotDone) {
+    if let Some(User { name, role, read, write, keyspace, prefixes_apply, backup, .. }) =
+        before.filter(|_| end != End::NotDone)
+    {
+        if user.prefixes_apply && !prefixes_apply && keyspace == user.keyspace {
+            eprintln!("matrixkv: warning: {name} had its whole keyspace, and now has only the keys with its prefixes");
+        }
         let had = Rights { role: Some(role), read, write, backup };
         for (right, _) in rights_held(&had, &user).into_iter().filter(|(_, is_held)| !is_held) {
             eprintln!(
