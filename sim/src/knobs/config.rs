@@ -56,6 +56,7 @@ impl Knobs {
         match saved::read_as_saved(&text, &file, seeded_rng(self.seed, &file)) {
             Ok(mut config) => {
                 config.set_shard_capacity(self.shard_capacity);
+                config.waits_for_replicas &= self.role_files_wait();
                 config
             }
             Err(error) => panic!("the simulator wrote a bad configuration: {error}\n{text}"),
@@ -85,7 +86,7 @@ impl Knobs {
             "{operations}addr-raft = \"{bind}:{raft}\"\naddr-advertise-raft = \"{host}:{raft}\"\n\
              addr-client = \"{bind}:{client}\"\naddr-advertise-client = \"{host}:{client}\"\n\
              dir-data = {data:?}\nlabels = {labels}\n\
-             {redis}{etcd_api}[raft]\ntick-interval = {tick}\nheartbeat-ticks = {heartbeat}\nelection-timeout-ticks = {election}\n\
+             {redis}{etcd_api}{security}[raft]\ntick-interval = {tick}\nheartbeat-ticks = {heartbeat}\nelection-timeout-ticks = {election}\n\
              quiet-after-ticks = {quiet}\nbatch-bytes-max = {batch}\nmax-inflight-msgs = {inflight}\n\
              [raft.raft-log]\ncompact-threshold = {compact}\nkeep-replicated = {replicated}\n\
              compact-bytes = \"{log_bytes}B\"\n\
@@ -108,13 +109,16 @@ impl Knobs {
             queues = if self.short_queues { SHORT_QUEUES } else { "" },
             labels =
                 if self.zones > 0 { format!("[[\"zone\", \"z{}\"]]", zone(node, self.zones)) } else { "[]".into() },
-            names = if self.zones > 0 { "[\"zone\"]" } else { "[]" },
+            // The label `zone` also counts without the setting.
+            names = if self.zones > 0 && self.seed.is_multiple_of(2) { "[\"zone\"]" } else { "[]" },
             requests = self.requests_max,
             reserve = self.disk_reserve(),
             raft = port + 1,
             client = port + 2,
             redis =
                 if self.has_redis() { format!("[redis]\naddr = \"{bind}:{}\"\n", port + REDIS) } else { String::new() },
+            // Several nodes without TLS take users only on a trusted network.
+            security = if self.has_users { "[security]\ntrusted-networks = [\"127.0.0.0/8\"]\n" } else { "" },
             etcd_api = self.etcd_api_section(place(node)),
             tick = ms(self.tick),
             heartbeat = self.heartbeat_ticks,

@@ -1,5 +1,5 @@
 //! A node's configuration as an administrator may have saved it: in any encoding, with any line ends, and perhaps with
-//! a misspelt key. The node must start with the same configuration, and name the key.
+//! a misspelt key. The node must refuse that key with a suggestion, and start with the same configuration without it.
 
 use matrixkv::{
     config::{Config, ConfigError},
@@ -16,9 +16,10 @@ pub(super) fn read_as_saved(text: &str, file: &str, mut rng: Rng) -> Result<Conf
     let mark = if rng.chance(0.5) { "\u{feff}" } else { "" };
     let misspelt = if rng.chance(0.1) { MISSPELT } else { "" };
     let saved = format!("{mark}{misspelt}{text}").replace('\n', ["\n", "\r\n", "\r"][rng.below(3) as usize]);
+    let marked = format!("\u{feff}{}", &saved[mark.len()..]);
     let bytes = match rng.below(8) {
-        0 => saved.encode_utf16().flat_map(u16::to_le_bytes).collect(),
-        1 => saved.encode_utf16().flat_map(u16::to_be_bytes).collect(),
+        0 => marked.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+        1 => marked.encode_utf16().flat_map(u16::to_be_bytes).collect(),
         _ => saved.into_bytes(),
     };
     if rng.chance(0.2) {
@@ -26,8 +27,9 @@ pub(super) fn read_as_saved(text: &str, file: &str, mut rng: Rng) -> Result<Conf
     }
     let read = text::decode(&bytes[..]).expect("it is UTF-8 or UTF-16");
     assert_eq!(read, format!("{misspelt}{text}"), "{file} is misread");
-    let (config, warnings) = Config::parse(&read, file)?;
-    let is_named = warnings.iter().any(|warning| warning.is_mistake() && warning.to_string().contains("dir-data"));
-    assert_eq!(is_named, !misspelt.is_empty(), "{file}: {warnings:?}");
-    Ok(config)
+    if !misspelt.is_empty() {
+        let refusal = Config::parse(&read, file).err().map(|error| error.to_string());
+        assert!(refusal.as_ref().is_some_and(|why| why.contains("dir-data")), "{file}: {refusal:?}");
+    }
+    Ok(Config::parse(&read[misspelt.len()..], file)?.0)
 }

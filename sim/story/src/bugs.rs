@@ -168,6 +168,7 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         Bug::BackUpNoLifetimes | Bug::RestoreAsJson => {
             (&[Backup], &[Scenario("backups::a_restored_cluster_equals_its_backup")])
         }
+        Bug::RestoreRepeatsVersions => (&[Backup], &[Scenario("backups::a_restored_cluster_equals_its_backup")]),
         Bug::OmitDeletions => (&[Backup], &[Scenario("backups::a_chain_of_increments_restores_exactly")]),
         Bug::FoundOnSilence | Bug::WriteUnreplicated => {
             (&[Administration], &[Scenario("prophet::peers_wait_for_each_other_and_for_replicas")])
@@ -180,6 +181,7 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         Bug::CountHeadOfLong => (&[Applied, Quarantined], &[Scenario("flushes::shards_of_long_values_split")]),
         Bug::UseVersionEarly => (&[Versions], &[Scenario("upgrades::nodes_get_a_newer_build_one_after_the_other")]),
         Bug::ForgetUsers => (&[Access, Rights], &[Scenario("prophet::strangers_stay_out")]),
+        Bug::AdmitAnyNode => (&[Access], &[Scenario("prophet::nodes_join_around_the_first_user")]),
         Bug::FlushNoRemovals => (LOST_ROWS, &[EngineCrashes, Test("causes.rs")]),
         Bug::MarkTooSoon | Bug::FlushTooSoon | Bug::ReuseSegment => (LOST_ROWS, &[EngineCrashes]),
         Bug::TrustPageCache => (LOST_ROWS, &[Test("engine_crash/mod.rs")]),
@@ -234,6 +236,7 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
             &[Keys, Linearizable, Durable],
             &[Scenario("workloads::copies_of_a_write_change_nothing"), Explorer, Test("causes.rs")],
         ),
+        Bug::AcceptChangedRetry => (&[Keys], &[Scenario("workloads::copies_of_a_write_change_nothing")]),
         Bug::ForgetIdsOfDeleted => {
             (&[Keys, Linearizable, Durable], &[Scenario("workloads::copies_of_a_write_change_nothing")])
         }

@@ -67,6 +67,7 @@ const SCENARIOS: &[(&str, fn())] = by_name![
     moves::removed_replicas_are_gone_whatever_they_heard,
     prophet::a_long_power_cut_makes_no_store_down,
     prophet::members_return_empty_again_and_again,
+    prophet::nodes_join_around_the_first_user,
     prophet::peers_wait_for_each_other_and_for_replicas,
     prophet::prophet_changes_hands,
     prophet::strangers_stay_out,

@@ -1,12 +1,15 @@
 //! Named scenarios of Prophet: loss of its quorum, changes of its leader, members that return. Each demands all
 //! invariants.
 
+use std::collections::BTreeSet;
+
 use crate::support::*;
 use matrixkv_sim::{
     fault::{BadLinks, Drain, EmptyFolder, Fault, Isolate, Kill, Move, MoveKind, NewPorts, PowerLossAll, Split, Worse},
     knobs::{Knobs, Links},
     plan::Plan,
     target::Target,
+    workload::Rights,
 };
 
 /// Prophet's leader is cut off again and again while it moves replicas, and a tenth of all envelopes come late: the
@@ -85,6 +88,21 @@ pub fn strangers_stay_out() {
     let knobs = Knobs { has_users: true, ..patient(moving(93)) };
     let report = must_hold(knobs, repeated(secs(10), secs(7), 3, |_| PowerLossAll { down: down.clone() }));
     at_least(&report, "users added", 1);
+}
+
+/// Nodes join before, while and after a cluster gets its first user, with each kind of security settings. Aims at access
+/// control. Seen to fail with the planted bug `admit-any-node`.
+#[test]
+#[ignore = "long: run by `.ci/run`"]
+pub fn nodes_join_around_the_first_user() {
+    let mut setups = BTreeSet::new();
+    for seed in 0..12 {
+        let knobs = patient(moving(seed)).with(Rights { joins_around_first_user: true, ..Rights::default() });
+        let report = must_hold(knobs, Plan::empty(secs(2)));
+        let is_met = |setup: &&str| report.counters.get(&format!("joins around the first user: {setup}")) > 0;
+        setups.extend(["Default", "TrustedNetwork", "FirstAdmin"].into_iter().filter(is_met));
+    }
+    assert_eq!(setups.len(), 3, "{setups:?}");
 }
 
 /// Every Prophet member but the founder has a file that says `max-replicas = 1`, and one of them comes to lead: no

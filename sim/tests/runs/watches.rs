@@ -71,7 +71,7 @@ pub fn watchers_are_ahead_of_their_nodes() {
 pub fn a_watch_ends_with_the_rights_of_its_user() {
     let knobs = Knobs { nodes: 3, starts: vec![millis(0); 3], shard_capacity: 64 << 20, ..merging(604) };
     let knobs = Knobs { has_users: true, clients: 1, ..knobs }
-        .with(Rights { changes_users: true })
+        .with(Rights { changes_users: true, ..Rights::default() })
         .with(Watches { watches: 1 });
     at_least(&must_hold(knobs, Plan::empty(secs(6))), "watches that lost their rights", 1);
 }

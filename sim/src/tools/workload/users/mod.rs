@@ -1,11 +1,12 @@
 //! A user may do what was granted, and nothing else. Where the cluster has a user, all clients send its token, and no
 //! node that has refused a request without it takes one later. Further users may come and go ([`changes`]), and a
-//! client asks with their tokens ([`tenant`]).
+//! client asks with their tokens ([`tenant`]). In a second cluster, nodes join around the first user ([`joins`]).
 
 mod accounts;
 mod changes;
 mod edits;
 mod http;
+mod joins;
 mod monitoring;
 mod ranges;
 mod redis;
@@ -15,7 +16,10 @@ use std::{collections::BTreeSet, time::Duration};
 
 use futures_util::future::join;
 use madsim::task::spawn;
-use matrixkv::{probe::Area, types::ClusterVersion};
+use matrixkv::{
+    probe::Area,
+    types::{ClusterVersion, Rng},
+};
 use serde::{Deserialize, Serialize};
 
 use self::{
@@ -47,6 +51,9 @@ const PAUSE: Duration = Duration::from_millis(300);
 /// The longest pause of the tenant between two requests.
 const THINK_MAX: Duration = Duration::from_millis(150);
 
+/// The share of the seeds in which nodes join a second cluster around its first user.
+const JOINING: f64 = 0.15;
+
 /// The knobs of users.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", default)]
@@ -54,6 +61,8 @@ pub struct Rights {
     /// Whether further users are added, changed and removed, where the cluster has users. A client asks with their
     /// tokens.
     pub changes_users: bool,
+    /// Whether nodes join a second cluster before and after its first user, with or without a trusted network.
+    pub joins_around_first_user: bool,
 }
 
 impl Workload for Rights {
@@ -62,16 +71,29 @@ impl Workload for Rights {
         weight: 3,
         knobs: |knobs, _| {
             knobs.has_users = knobs.all_know(ClusterVersion::USERS);
-            knobs.set(Rights { changes_users: knobs.has_users });
+            knobs.set(Rights { changes_users: knobs.has_users, ..knobs.get() });
         },
         faults: &["restart", "power-loss", "isolate", "cut-leader", "duplicate", "stranger"],
         areas: &[Area::Users],
     }];
 
+    fn draw(rng: &mut Rng) -> Self {
+        Rights { changes_users: false, joins_around_first_user: rng.chance(JOINING) }
+    }
+
     async fn simulate(self, world: World, plan: Plan, phases: Phases) {
-        if !world.knobs().has_users {
-            return;
+        if world.knobs().has_users {
+            self.use_users(world.clone(), plan, &phases).await;
         }
+        if self.joins_around_first_user {
+            phases.wait_for(Phase::Stopped).await;
+            joins::run(&world).await;
+        }
+    }
+}
+
+impl Rights {
+    async fn use_users(self, world: World, plan: Plan, phases: &Phases) {
         spawn(try_as_stranger(world.clone()));
         if !self.changes_users {
             return add(world).await;
