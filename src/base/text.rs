@@ -1,15 +1,17 @@
 //! Text as people save it: the one reader of configurations, rows, tokens, plans, profiles, targets and histories.
 //!
-//! It reads UTF-8 and UTF-16, with or without a byte order mark. Any other encoding is refused with the line, since a
-//! guess would change keys and values silently.
+//! It reads UTF-8, and UTF-16 with a byte order mark. Any other encoding is refused with the line, since a guess
+//! would change keys and values silently.
 
 #![allow(clippy::disallowed_types, reason = "reads the files that a command line names, before there is an Env")]
 
 use std::{
     fs::File,
-    io::{self, BufRead, BufReader, Cursor, ErrorKind, Read},
+    io::{self, BufRead, BufReader, ErrorKind, Read},
     path::{Path, PathBuf},
 };
+
+use encoding_rs_io::DecodeReaderBytesBuilder;
 
 /// The byte order mark, once it is decoded.
 pub const MARK: char = '\u{feff}';
@@ -19,12 +21,6 @@ const SMALL_FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// The limit of a line. A value of 60 MiB fits, even if each of its bytes needs an escape.
 const LINE_BYTES_MAX: usize = 256 << 20;
-
-/// Bytes at the start of a text from which its encoding is found.
-const SAMPLE_BYTES: u64 = 4096;
-
-/// Makes a unit of UTF-16 of two bytes.
-type ByteOrder = fn([u8; 2]) -> u16;
 
 /// The bytes of the file at `path`, or of standard input where that is `-`.
 pub fn open(path: &Path) -> io::Result<Box<dyn Read>> {
@@ -70,7 +66,7 @@ pub fn read_limited(path: &Path, bytes_max: u64) -> io::Result<String> {
 /// The whole text. CR and CRLF become LF. Marks go at the start of each line, where `cat` leaves those of its files.
 pub fn decode(input: impl Read) -> io::Result<String> {
     let mut text = String::new();
-    for line in lines(input)? {
+    for line in lines(input) {
         text.push_str(&line?.trim_start_matches(MARK).replace("\r\n", "\n").replace('\r', "\n"));
     }
     Ok(text)
@@ -78,42 +74,23 @@ pub fn decode(input: impl Read) -> io::Result<String> {
 
 /// The text in pieces that end behind each LF, one in memory at a time. Only the first mark is removed, and a CR
 /// stays: both may be part of a value.
-pub fn lines(mut input: impl Read) -> io::Result<impl Iterator<Item = io::Result<String>>> {
-    let mut sample = Vec::new();
-    input.by_ref().take(SAMPLE_BYTES).read_to_end(&mut sample)?;
-    if matches!(sample[..], [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..]) {
-        return Err(not_text(1));
-    }
-    let order = [u16::from_le_bytes as ByteOrder, u16::from_be_bytes].into_iter().find(|it| is_utf16(&sample, *it));
-    let mut input = BufReader::new(Cursor::new(sample).chain(input));
-    let numbered = (1..).map(move |number| -> io::Result<String> {
-        let mut line = match order {
-            Some(order) => utf16_line(&mut input, order, number)?,
-            None => utf8_line(&mut input, number)?,
-        };
-        if number == 1 && line.starts_with(MARK) {
-            line.remove(0);
-        }
-        Ok(line)
-    });
-    Ok(numbered.take_while(|line| !line.as_ref().is_ok_and(String::is_empty)))
+pub fn lines(input: impl Read) -> impl Iterator<Item = io::Result<String>> {
+    // Invalid UTF-8 passes as it is, so that it becomes an error and not a replacement character.
+    let mut input = BufReader::new(DecodeReaderBytesBuilder::new().utf8_passthru(true).strip_bom(true).build(input));
+    let numbered = (1..).map(move |number| read_line(&mut input, number));
+    numbered.take_while(|line| !line.as_ref().is_ok_and(String::is_empty))
 }
 
-/// Without a mark, UTF-16 of Latin or Cyrillic letters is valid UTF-8 too. Its TABs and line ends give it away, since
-/// each has a zero byte beside it.
-fn is_utf16(sample: &[u8], order: ByteOrder) -> bool {
-    let units = || sample.as_chunks().0.iter().map(|pair| order(*pair));
-    let is_separator = |unit: &u16| matches!(unit, 0x09 | 0x0a | 0x0d);
-    let as_bytes = sample.iter().map(|byte| u16::from(*byte)).filter(is_separator).count();
-    units().next() == Some(MARK as u16) || 2 * units().filter(is_separator).count() > as_bytes
-}
-
-fn utf8_line(input: &mut impl BufRead, number: usize) -> io::Result<String> {
+fn read_line(input: &mut impl BufRead, number: usize) -> io::Result<String> {
     let mut bytes = Vec::new();
     input.take(LINE_BYTES_MAX as u64 + 1).read_until(b'\n', &mut bytes)?;
     if bytes.len() > LINE_BYTES_MAX {
         let why = format!("line {number} is longer than the limit of {} MiB", LINE_BYTES_MAX >> 20);
         return Err(io::Error::new(ErrorKind::InvalidData, why));
+    }
+    // UTF-16 without a mark is often valid UTF-8, and would give keys with a zero byte beside each letter.
+    if number == 1 && bytes.contains(&0) {
+        return Err(not_text(number));
     }
     String::from_utf8(bytes).map_err(|error| {
         let before = &error.as_bytes()[..error.utf8_error().valid_up_to()];
@@ -121,21 +98,9 @@ fn utf8_line(input: &mut impl BufRead, number: usize) -> io::Result<String> {
     })
 }
 
-fn utf16_line(input: &mut impl BufRead, order: ByteOrder, number: usize) -> io::Result<String> {
-    let mut units = Vec::new();
-    let mut bytes = input.bytes();
-    while units.last() != Some(&u16::from(b'\n')) {
-        let Some(first) = bytes.next() else { break };
-        units.push(order([first?, bytes.next().ok_or_else(|| not_text(number))??]));
-    }
-    String::from_utf16(&units).map_err(|_| not_text(number))
-}
-
 fn not_text(line: usize) -> io::Error {
-    io::Error::new(
-        ErrorKind::InvalidData,
-        format!("line {line}: the file is neither UTF-8 nor UTF-16; save it as UTF-8"),
-    )
+    let why = format!("line {line}: the file is neither UTF-8 nor UTF-16 with a byte order mark; save it as UTF-8");
+    io::Error::new(ErrorKind::InvalidData, why)
 }
 
 /// `path` with the home folder in place of a leading `~`, which a shell leaves in `--cfg=~/x` and in files. A path that
@@ -208,7 +173,8 @@ mod tests {
             for (mark, end) in ["", "\u{feff}"].into_iter().flat_map(|mark| ["\n", "\r\n", "\r"].map(|end| (mark, end)))
             {
                 let saved = format!("{mark}{}", text.replace('\n', end));
-                for bytes in [utf16(&saved, u16::to_le_bytes), utf16(&saved, u16::to_be_bytes), saved.into_bytes()] {
+                let wide = [utf16(&saved, u16::to_le_bytes), utf16(&saved, u16::to_be_bytes)];
+                for bytes in wide.into_iter().filter(|_| !mark.is_empty()).chain([saved.into_bytes()]) {
                     assert_eq!(decode(&bytes[..]).unwrap(), text, "{mark:?} {end:?}");
                 }
             }
@@ -217,19 +183,14 @@ mod tests {
     }
 
     #[test]
-    fn zero_bytes_in_values_do_not_make_utf16() {
-        let text = "k\t\0a\0b\0c\nl\t\0d\0e\0f\n";
-        assert_eq!(decode(text.as_bytes()).unwrap(), text);
-    }
-
-    #[test]
     fn other_encodings_are_refused_with_the_line() {
         for (bytes, line) in [
             (&b"a\r\nb\r\nK\xf6ln\r\n"[..], 3),
             (b"a\r\xc4\xe3\xba\xc3\r", 2),
             (b"\xff\xfe\0\0a\0\0\0", 1),
-            (b"\xff\xfea\0\n\0b", 2),
-            (b"\xff\xfe\0\xd8\n\0", 1),
+            (b"\xef\xbb\xbfa\nK\xf6ln", 2),
+            (b"a\0\t\0b\0\n\0", 1),
+            (b"\0a\0\t\0b\0\n", 1),
         ] {
             let error = decode(bytes).unwrap_err().to_string();
             assert!(error.starts_with(&format!("line {line}: ")) && error.ends_with("save it as UTF-8"), "{error}");
@@ -239,7 +200,7 @@ mod tests {
     #[test]
     fn lines_come_before_the_input_ends() {
         let endless = "first\r\n".as_bytes().chain(io::repeat(b'\n'));
-        assert_eq!(lines(endless).unwrap().take(2).map(Result::unwrap).collect::<Vec<_>>(), ["first\r\n", "\n"]);
+        assert_eq!(lines(endless).take(2).map(Result::unwrap).collect::<Vec<_>>(), ["first\r\n", "\n"]);
     }
 
     #[test]
