@@ -5,6 +5,8 @@
 
 use std::{fs::read_to_string, path::Path, thread, time::Duration};
 
+use rustix::process::{Resource, getrlimit};
+
 use crate::env::real::os::resident_bytes;
 
 /// `limits.memory-max` can allow more. Other processes need memory too.
@@ -44,10 +46,20 @@ fn purge_near(memory_max: u64) {
 
 /// Bytes for `limits.memory-max`; `None` if the system does not say how much memory there is.
 pub fn found() -> Option<u64> {
+    physical().map(|bytes| (bytes / 2).min(MOST))
+}
+
+/// The memory that this process may use, also by `ulimit -v` and `ulimit -d`.
+pub fn usable() -> Option<u64> {
+    let limits = [Resource::As, Resource::Data].into_iter().filter_map(|resource| getrlimit(resource).current);
+    limits.chain(physical()).min()
+}
+
+fn physical() -> Option<u64> {
     let groups = read_to_string("/proc/self/cgroup").unwrap_or_default();
     let limit = group_limit(Path::new("/sys/fs/cgroup"), &groups);
     let machine = read_to_string("/proc/meminfo").ok().and_then(|text| total(&text));
-    limit.into_iter().chain(machine).min().map(|bytes| (bytes / 2).min(MOST))
+    limit.into_iter().chain(machine).min()
 }
 
 /// The lowest limit of this process's control group and of all groups above it. `groups` has lines such as

@@ -29,7 +29,7 @@ fn with_small_shards(folder: &Folder) -> Node {
 fn a_load_and_a_restore_split_first_and_write_groups_of_rows() {
     let folder = Folder::new();
     let [file, backup] = ["rows.tsv", "backup"].map(|name| folder.0.join(name).display().to_string());
-    let rows: String = (0..KEYS).map(|number| format!("key{number:04}\t\"{number:0100}\"\n")).collect();
+    let rows: String = (0..KEYS).map(|number| format!("key{number:04}\t{number:0100}\"\"\n")).collect();
     fs::write(&file, &rows).unwrap();
     let (source, target) = (with_small_shards(&folder), with_small_shards(&folder));
     done(&source, &["load", &file]);

@@ -71,6 +71,11 @@ fn saved_files_are_loaded(node: &Node) {
     let output = fed(Command::new(MATRIXKV).args(["ctl", "--node", &node.plan.host, "load", "-"]), b"a\t1\nb\t\xe4\n");
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.code() == Some(1) && stderr.contains("line 2") && stderr.contains("UTF-8"), "{stderr}");
+    for (file, option) in [("a\t1\n\"b\"\t\"2\"\n", "--format csv"), ("key\tvalue\na\t1\n", "--header")] {
+        let output = fed(Command::new(MATRIXKV).args(["ctl", "--node", &node.plan.host, "load", "-"]), file.as_bytes());
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.code() == Some(1) && stderr.contains(option), "{stderr}");
+    }
     assert!(node.has_nothing_at("a"), "a bad file writes nothing");
     for command in ["load", "verify"] {
         let cut = b"# matrixkv rows\na\t1\nb\t25";
@@ -87,6 +92,7 @@ fn saved_files_are_loaded(node: &Node) {
 fn a_deletion_goes_beyond_its_count(node: &Node) {
     let pairs: String = (0..10_100).map(|number| format!("f/{number}\t1\n")).collect();
     piped(node, &["load", "-"], pairs.as_bytes());
+    assert_eq!(done(node, &["scan", "--prefix", "f/"]).lines().count(), 10_100, "only a terminal has a limit");
     let output = fed(Command::new(MATRIXKV).args(["ctl", "--node", &node.plan.host, "delete", "f/", "--prefix"]), b"");
     assert_eq!(String::from_utf8_lossy(&output.stdout), "at least 10000 keys that begin with \"f/\" are deleted\n");
     assert!(String::from_utf8_lossy(&output.stderr).contains("the whole range is deleted"), "{output:?}");
@@ -169,17 +175,57 @@ fn a_token_may_be_in_a_file(node: &Node, folder: &Path) {
 fn a_check_fails_for_a_likely_mistake_with_which_a_node_starts() {
     let check = |text: &[u8]| fed(Command::new(MATRIXKV).args(["config", "check", "-"]), text);
     let folder = Folder::new();
-    let mistakes = "addr_raft = \"a:1\"\nreplication.max-peer-down-time = \"1M\"";
-    let node = single(&folder, mistakes);
+    let mistake = "labels = [['zone', '${ZONE}']]";
+    let node = single(&folder, mistake);
     let output = check(&utf16(&node.plan.config));
     assert_eq!(output.status.code(), Some(1));
     for text in [node.log(), String::from_utf8(output.stderr).unwrap()] {
-        assert!(text.contains("did you mean addr-raft?") && text.contains("minutes or months"), "{text}");
+        assert!(text.contains("a file expands no variables"), "{text}");
     }
-    assert!(check(&utf16(&node.plan.config.replace(mistakes, "colour = 1"))).status.success());
+    assert!(check(&utf16(&node.plan.config.replace(mistake, ""))).status.success());
     let stderr = String::from_utf8(check(b"\n# \xc5\xe4\xd6\xc3\n").stderr).unwrap();
     assert!(stderr.contains("line 2") && stderr.contains("save it as UTF-8"), "{stderr}");
     node.stop();
+}
+
+#[test]
+fn an_error_that_quotes_a_file_has_no_control_characters() {
+    let folder = Folder::new();
+    let node = single(&folder, "");
+    let txn = ["ctl", "--node", &node.plan.host, "txn", "-"];
+    for (command, file) in [(&["config", "check", "-"][..], "a\x1b[2J = 1"), (&txn, r#"{"\u001b[2J":1}"#)] {
+        let stderr = String::from_utf8(fed(Command::new(MATRIXKV).args(command), file.as_bytes()).stderr).unwrap();
+        assert!(stderr.contains("[2J") && !has_controls(&stderr), "{stderr:?}");
+    }
+}
+
+#[test]
+fn a_huge_file_is_refused_under_a_memory_cap() {
+    needs_linux!();
+    let folder = Folder::new();
+    let node = single(&folder, "");
+    within("it serves", || node.writes("k", "v"));
+    done(&node, &["backup", folder.0.join("backup").to_str().unwrap()]);
+    for name in ["zeros", "backup/000001.rows"] {
+        let file = fs::File::options().create(true).append(true).open(folder.0.join(name)).unwrap();
+        file.set_len(3 << 30).unwrap();
+    }
+    for (command, why) in [
+        ("$0 config check zeros", "larger than the limit of 1 MiB"),
+        ("$0 config check - < zeros", "larger than the limit of 1 MiB"),
+        ("$0 ctl --token file:zeros status", "larger than the limit of 1 MiB"),
+        ("$0 ctl txn zeros", "larger than the limit of 64 MiB"),
+        ("$0 ctl load zeros", "a third of the memory"),
+        ("$0 ctl load - < zeros", "line 1 is longer than the limit"),
+        ("seq 100000000 | sed 's/$/,v/' | $0 ctl load -", "too many rows"),
+        ("$0 ctl backup backup --verify", "too long to be read"),
+    ] {
+        let mut shell = Command::new("sh");
+        shell.args(["-c", &format!("ulimit -v 2000000; {command}"), MATRIXKV]).current_dir(&folder.0);
+        let output = shell.env("MATRIXKV_NODES", node.plan.address()).output().unwrap();
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(matches!(output.status.code(), Some(1 | 2)) && stderr.contains(why), "{command}: {output:?}");
+    }
 }
 
 #[test]

@@ -2,15 +2,16 @@
 //!
 //! Invariants:
 //! - a file whose first row has a TAB is read literally, unless an option or the header of escaped rows says otherwise.
-//!   A form that looks like a mistake there gets a warning, since it may be meant;
+//!   A form that may mean two things is refused, and the error names the options that settle it;
 //! - the whole file is read before a key is written, so a file with a bad line writes nothing;
 //! - a file with escaped rows comes from our own tools, which end each line. If its last line has no end, the file was cut
 //!   off, and is refused (test `an_export_that_is_cut_off_gives_no_shortened_value`).
 
 use std::{
     collections::BTreeMap,
-    io::Read,
+    io::{self, ErrorKind, Read},
     path::{Path, PathBuf},
+    sync::LazyLock,
 };
 
 use clap::{Args, ValueEnum};
@@ -18,27 +19,40 @@ use clap::{Args, ValueEnum};
 use super::csv::{self, Record};
 use crate::{
     backup::{END_OF_ESCAPES, INCREMENT, PairReader, Pairs},
+    cli::memory,
     http::rows::FIRST_LINE,
     text::{self, MARK},
 };
 
-/// Words of which header rows are made.
-const COLUMN_NAMES: [&str; 8] = ["key", "keys", "id", "name", "value", "values", "val", "data"];
+/// The usual names of the two columns in a header row.
+const KEY_NAMES: [&str; 4] = ["key", "keys", "id", "name"];
+const VALUE_NAMES: [&str; 4] = ["value", "values", "val", "data"];
+
+/// The memory of a row beside its bytes, about.
+const ROW_MEMORY: u64 = 200;
 
 /// A header row may stand below a title, down to this line.
 const HEADER_LINE_MAX: usize = 10;
 
-const TITLE: &str = "this looks like a header row below a title; it and the rows above it count as keys";
-const LONE_TITLE: &str =
-    "this first row has no value and looks like a title, and counts as a key; --header skips it, --no-header keeps it";
-const HEADER_LOADED: &str =
-    "this looks like a header row, and counts as a key; --header skips it, --no-header keeps it";
+const TITLE: &str = "this looks like a header row below a title; remove the rows above it and give --header, or give \
+                     --no-header to load them all as keys";
+const LONE_TITLE: &str = "this first row has no value and looks like a title; --header skips it, --no-header loads it";
+const HEADER: &str = "this looks like a header row; --header skips it, --no-header loads it";
+const SWAPPED: &str = "this header row has the value before the key; swap the columns, or give --no-header to load \
+                       this row and the others as they are";
+const QUOTES: &str = "a field is in quotes; --format csv removes those of a spreadsheet, --format tsv keeps them";
+const MORE_COLUMNS: &str = "the row has a further TAB; --format csv drops empty columns, --format tsv makes the TAB and \
+                            all behind it part of the value";
+const PADDED_KEY: &str = "the key begins or ends with a space; remove it, or give --format tsv to keep it";
+const CONTROL: &str = "the row has a CR or a zero byte within it; --format tsv makes that part of the key or the value";
+const SPACES: &str =
+    "a space stands beside the separator; remove it, or give --format csv to make it part of the key or the value";
+
 const HEADER_SKIPPED: &str = "the header row is skipped; --no-header makes a key of it";
-const QUOTES: &str = "the quotes are kept; --format csv removes those of a spreadsheet, --format tsv keeps them";
-const MORE_COLUMNS: &str = "a further TAB and all behind it are part of the value; --format tsv accepts that";
-const LONE_CR: &str = "a CR is part of this row, since the file's line ends are LF; --format tsv accepts that";
-const SPACES: &str = "the spaces beside the separator are part of the key or the value; --format csv accepts that";
 const UNCLOSED: &str = "the escaped rows that begin here have no closing line, so the file may have been cut off";
+
+const TOO_LARGE: &str =
+    "the rows may take a third of the memory of this process; use a larger machine, or smaller files";
 
 /// The remedy for a file that was cut off within a line.
 const WHOLE_LINES: &str =
@@ -47,7 +61,7 @@ const WHOLE_LINES: &str =
 /// A file of rows and its layout.
 #[derive(Clone, Debug, Default, Args)]
 pub struct RowsFile {
-    /// The file, in UTF-8 or UTF-16; - is standard input
+    /// The file, in UTF-8, or in UTF-16 with a byte order mark; - is standard input
     file: PathBuf,
     /// Without it, a file whose first row has a TAB is tsv, and any other one csv
     #[arg(long, value_enum)]
@@ -77,7 +91,7 @@ fn separator(text: &str) -> Result<char, String> {
 }
 
 /// Warnings, each with the first line that has caused it.
-type Doubts = BTreeMap<&'static str, usize>;
+type Warnings = BTreeMap<&'static str, usize>;
 
 impl RowsFile {
     /// The file at `path`, without options.
@@ -87,9 +101,11 @@ impl RowsFile {
 
     /// The pairs in the file. Warnings are printed, and an error names the line.
     pub(super) fn read(&self) -> Result<Pairs, String> {
-        let input = text::open(&self.file).map_err(|error| format!("{}: {error}", self.name()))?;
-        let (pairs, doubts) = self.parse(input)?;
-        doubts.iter().for_each(|(doubt, line)| eprintln!("matrixkv: warning: {}:{line}: {doubt}", self.name()));
+        let input = text::open_limited(&self.file, memory_max()).map_err(|error| self.unreadable(&error))?;
+        let (pairs, warnings) = self.parse(input)?;
+        for (warning, line) in warnings {
+            eprintln!("matrixkv: warning: {}:{line}: {warning}", self.name());
+        }
         Ok(pairs)
     }
 
@@ -97,28 +113,45 @@ impl RowsFile {
         if self.file == Path::new("-") { "standard input".into() } else { self.file.display().to_string() }
     }
 
-    pub(super) fn parse(&self, input: impl Read) -> Result<(Pairs, Doubts), String> {
+    fn unreadable(&self, error: &io::Error) -> String {
+        let advice = if error.kind() == ErrorKind::FileTooLarge { format!(": {TOO_LARGE}") } else { String::new() };
+        format!("{}: {error}{advice}", self.name())
+    }
+
+    pub(super) fn parse(&self, input: impl Read) -> Result<(Pairs, Warnings), String> {
         if self.format == Some(Format::Tsv) && self.separator.is_some() {
             return Err("--separator is for CSV, and --format tsv has TABs".into());
         }
-        let unreadable = |error| format!("{}: {error}", self.name());
+        let unreadable = |error| self.unreadable(&error);
         let mut rows = Rows::new(self);
-        for (place, piece) in text::lines(input).map_err(unreadable)?.enumerate() {
+        let (mut bytes, memory_max) = (0, memory_max());
+        for (place, piece) in text::lines(input).enumerate() {
             // A cut within a character leaves bytes that are no text.
-            let piece = piece.map_err(|error| match rows.has_escaped_rows {
-                true => format!("{}. Or it was cut off in that line: to {WHOLE_LINES}", unreadable(error)),
-                false => unreadable(error),
-            })?;
+            let piece =
+                piece.map_err(|error| match rows.has_escaped_rows && error.kind() == ErrorKind::InvalidData {
+                    true => format!("{}. Or it was cut off in that line: to {WHOLE_LINES}", unreadable(error)),
+                    false => unreadable(error),
+                })?;
             rows.piece(&piece, place == 0).map_err(|why| format!("{}:{}: {why}", self.name(), rows.row_line))?;
+            bytes += piece.len() as u64;
+            if bytes + ROW_MEMORY * rows.reader.pairs.len() as u64 > memory_max {
+                return Err(format!("{}:{}: too many rows: {TOO_LARGE}", self.name(), rows.row_line));
+            }
         }
         if rows.record.is_open() {
             return Err(format!("{}:{}: a quote is never closed", self.name(), rows.row_line));
         }
         if let Some(line) = rows.unclosed_header {
-            rows.doubts.insert(UNCLOSED, line);
+            rows.warnings.insert(UNCLOSED, line);
         }
-        Ok((rows.reader.pairs, rows.doubts))
+        Ok((rows.reader.pairs, rows.warnings))
     }
+}
+
+/// The limit of a file, and of the memory of its rows. All rows are held at once, and a load needs more beside them.
+fn memory_max() -> u64 {
+    static FOUND: LazyLock<u64> = LazyLock::new(|| memory::usable().map_or(u64::MAX, |bytes| bytes / 3));
+    *FOUND
 }
 
 #[derive(Clone, Copy)]
@@ -134,7 +167,7 @@ struct Rows<'a> {
     layout: Option<Layout>,
     reader: PairReader,
     record: Record,
-    doubts: Doubts,
+    warnings: Warnings,
     line: usize,
     /// The line in which the current row begins.
     row_line: usize,
@@ -149,13 +182,13 @@ struct Rows<'a> {
 
 impl<'a> Rows<'a> {
     fn new(options: &'a RowsFile) -> Self {
-        let (reader, record, doubts) = Default::default();
+        let (reader, record, warnings) = Default::default();
         Rows {
             options,
             layout: None,
             reader,
             record,
-            doubts,
+            warnings,
             line: 0,
             row_line: 0,
             has_rows: false,
@@ -240,13 +273,14 @@ impl<'a> Rows<'a> {
             ));
         }
         let Some((key, value)) = row? else { return Ok(()) };
-        if self.skips(key, value, false) {
+        if self.skips(key, value, false)? {
             return Ok(());
         }
         if self.options.format.is_none() && !self.reader.is_escaped {
-            self.doubt(is_quoted(key) || is_quoted(value), QUOTES);
-            self.doubt(line.contains('\r'), LONE_CR);
-            self.doubt(value.contains('\t'), MORE_COLUMNS);
+            refuse_if(is_quoted(key) || is_quoted(value), QUOTES)?;
+            refuse_if(line.contains(['\r', '\0']), CONTROL)?;
+            refuse_if(value.contains('\t'), MORE_COLUMNS)?;
+            refuse_if(is_padded(key), PADDED_KEY)?;
         }
         self.reader.insert(key, value)
     }
@@ -260,9 +294,12 @@ impl<'a> Rows<'a> {
             [first, others @ ..] if others.is_empty() && first.trim().is_empty() => Ok(()),
             _ if fields.iter().all(String::is_empty) => Ok(()),
             [key, value, others @ ..] if others.iter().all(String::is_empty) => {
+                if self.skips(key, value, true)? {
+                    return Ok(());
+                }
                 let has_spaces = key.ends_with(' ') || value.starts_with(' ');
-                self.doubt(has_spaces && self.options.format.is_none(), SPACES);
-                if self.skips(key, value, true) { Ok(()) } else { self.reader.insert(key, value) }
+                refuse_if(has_spaces && self.options.format.is_none(), SPACES)?;
+                self.reader.insert(key, value)
             }
             _ => Err(format!(
                 "expected a key and a value with {separator:?} between them, and found {} field(s); a field with a \
@@ -272,35 +309,60 @@ impl<'a> Rows<'a> {
         }
     }
 
-    /// Whether this row is the header. In CSV, `key` and `value` are one without an option.
-    fn skips(&mut self, key: &str, value: &str, is_csv: bool) -> bool {
+    /// Whether this row is the header. In CSV, `key` and `value` are one without an option. Any other row that looks
+    /// like a header or a title is refused, unless an option says what it is.
+    fn skips(&mut self, key: &str, value: &str, is_csv: bool) -> Result<bool, String> {
         let is_first = !std::mem::replace(&mut self.has_rows, true);
-        if is_first && self.options.header {
-            return true;
+        let is_skipped = is_first && self.options.header;
+        let is_far_down = !is_first && self.row_line > HEADER_LINE_MAX;
+        if self.options.no_header || self.reader.is_escaped || is_far_down {
+            return Ok(is_skipped);
         }
-        if self.options.no_header || self.reader.is_escaped || self.row_line > HEADER_LINE_MAX {
-            return false;
-        }
-        let names = [key, value].map(|name| name.trim().trim_matches('"').to_lowercase());
-        let is_skipped = is_first && is_csv && names == ["key", "value"];
-        let is_header = names.iter().all(|name| COLUMN_NAMES.contains(&name.as_str()));
-        self.doubt(is_header && is_first, if is_skipped { HEADER_SKIPPED } else { HEADER_LOADED });
-        self.doubt(is_header && !is_first, TITLE);
+        let names = [key, value].map(column_name);
+        refuse_if(is_first && VALUE_NAMES.contains(&&*names[0]) && KEY_NAMES.contains(&&*names[1]), SWAPPED)?;
+        let is_header = is_header(key, value);
         // A spreadsheet saves a title with empty cells beside it. In a list of bare keys the next row has no value too.
-        if let Some(line) = self.bare_first_row.take().filter(|_| !value.is_empty() && !is_header) {
-            self.doubts.insert(LONE_TITLE, line);
-        }
+        let title = self.bare_first_row.take();
         if is_first && value.trim_matches('\t').is_empty() {
             self.bare_first_row = Some(self.row_line);
         }
-        is_skipped
-    }
-
-    fn doubt(&mut self, is_there: bool, doubt: &'static str) {
-        if is_there {
-            self.doubts.entry(doubt).or_insert(self.row_line);
+        if self.options.header {
+            refuse_if(is_header && title.is_some(), TITLE)?;
+            return Ok(is_skipped);
         }
+        if is_first && is_csv && names == ["key", "value"] {
+            self.warnings.insert(HEADER_SKIPPED, self.row_line);
+            return Ok(true);
+        }
+        refuse_if(is_header, if is_first { HEADER } else { TITLE })?;
+        if let Some(line) = title.filter(|_| !value.is_empty()) {
+            self.row_line = line;
+            return Err(LONE_TITLE.into());
+        }
+        Ok(false)
     }
+}
+
+fn refuse_if(is_ambiguous: bool, why: &str) -> Result<(), String> {
+    if is_ambiguous { Err(why.into()) } else { Ok(()) }
+}
+
+fn is_padded(key: &str) -> bool {
+    key.starts_with(' ') || key.ends_with(' ')
+}
+
+fn column_name(field: &str) -> String {
+    field.trim().trim_matches('"').to_lowercase()
+}
+
+fn is_header(key: &str, value: &str) -> bool {
+    let is_name = |name: String| KEY_NAMES.contains(&&*name) || VALUE_NAMES.contains(&&*name);
+    is_name(column_name(key)) && is_name(column_name(value))
+}
+
+/// Whether `load` may refuse this row of text as ambiguous, unless it has escapes.
+pub(super) fn is_ambiguous(key: &str, value: &str) -> bool {
+    is_quoted(key) || is_quoted(value) || is_padded(key) || is_header(key, value)
 }
 
 /// Bytes of the first line with its end, which may be a CR.
@@ -334,9 +396,9 @@ mod tests {
     /// The rows as `key=value`, with `|` between them, and the warnings.
     fn parse(options: &str, text: &str) -> Result<(String, Vec<&'static str>), String> {
         let file = Line::parse_from(["load", "rows"].into_iter().chain(options.split_whitespace())).file;
-        let (pairs, doubts) = file.parse(text.as_bytes())?;
+        let (pairs, warnings) = file.parse(text.as_bytes())?;
         let rows: Vec<_> = pairs.into_iter().map(|(key, entry)| [key, entry.value].join(&b'=')).collect();
-        Ok((String::from_utf8(rows.join(&b'|')).unwrap(), doubts.into_keys().collect()))
+        Ok((String::from_utf8(rows.join(&b'|')).unwrap(), warnings.into_keys().collect()))
     }
 
     #[test]
@@ -369,28 +431,42 @@ mod tests {
     }
 
     #[test]
-    fn rows_with_a_tab_stay_as_they_stand_and_odd_ones_get_a_warning() {
-        for (text, rows, doubts) in [
-            ("#a\tC:\\new,1;2\n \t \n", " = |#a=C:\\new,1;2", &[][..]),
-            ("key\tvalue\na\t1\n", "a=1|key=value", &[HEADER_LOADED]),
-            ("a\t\"[\"\"x\"\"]\"\n", "a=\"[\"\"x\"\"]\"", &[QUOTES]),
-            ("Report\t\n\t\na\t1\n", "Report=|a=1", &[LONE_TITLE]),
-            ("a\t\nb\t\n", "a=|b=", &[]),
-            ("a\t1\t2\n", "a=1\t2", &[MORE_COLUMNS]),
-            ("a\r1\t2\nb\t3\r4\n", "a\r1=2|b=3\r4", &[LONE_CR]),
-            ("a\t1\r2", "a=1\r2", &[LONE_CR]),
-        ] {
-            assert_eq!(parse("", text), Ok((rows.into(), doubts.into())), "{text:?}");
-            assert_eq!(parse("--format tsv --no-header", text), Ok((rows.into(), vec![])), "{text:?}");
+    fn rows_with_a_tab_stay_as_they_stand() {
+        for (text, rows) in [("#a\tC:\\new,1;2\n", "#a=C:\\new,1;2"), ("a\t\nb\t\n", "a=|b=")] {
+            assert_eq!(parse("", text), Ok((rows.into(), vec![])), "{text:?}");
         }
+    }
+
+    #[test]
+    fn an_ambiguous_file_is_refused_until_an_option_settles_it() {
+        for (text, line, why, options, rows) in [
+            ("key\tvalue\na\t1\n", 1, HEADER, "--header", "a=1"),
+            ("key\tvalue\na\t1\n", 1, HEADER, "--no-header", "a=1|key=value"),
+            ("id, name\nname,data\n", 1, HEADER, "--header", "name=data"),
+            ("value,key\n1,a\n", 1, SWAPPED, "--no-header", "1=a|value=key"),
+            ("title,\nkey,value\n", 2, TITLE, "--no-header", "key=value|title="),
+            ("Report\t\n\t\na\t1\n", 1, LONE_TITLE, "--header", "a=1"),
+            ("\"a\"\t\"1\"\n", 1, QUOTES, "--format csv", "a=1"),
+            ("a\t\"[\"\"x\"\"]\"\n", 1, QUOTES, "--format tsv", "a=\"[\"\"x\"\"]\""),
+            ("a\t1\t2\n", 1, MORE_COLUMNS, "--format tsv", "a=1\t2"),
+            ("a\r1\t2\nb\t3\r4\n", 1, CONTROL, "--format tsv", "a\r1=2|b=3\r4"),
+            ("a\t1\r2", 1, CONTROL, "--format tsv", "a=1\r2"),
+            ("a\t1\nb\t\0\n", 2, CONTROL, "--format tsv", "a=1|b=\0"),
+            ("a\t1\t\n", 1, MORE_COLUMNS, "--format csv", "a=1"),
+            ("a\t1\n \t \n", 2, PADDED_KEY, "--format tsv", " = |a=1"),
+            ("a,1\nb, 2\n", 2, SPACES, "--format csv", "a=1|b= 2"),
+        ] {
+            assert_eq!(parse("", text), Err(format!("rows:{line}: {why}")), "{text:?}");
+            assert_eq!(parse(options, text), Ok((rows.into(), vec![])), "{options} {text:?}");
+        }
+        assert_eq!(parse("--header", "value,key\n1,a\n"), Err(format!("rows:1: {SWAPPED}")));
+        assert_eq!(parse("--header", "title,\nkey,value\n"), Err(format!("rows:2: {TITLE}")));
     }
 
     #[test]
     fn the_usual_header_of_csv_is_skipped_with_a_warning() {
         assert_eq!(parse("", "Key;Value\na;1,5\n"), Ok(("a=1,5".into(), vec![HEADER_SKIPPED])));
-        assert_eq!(parse("", "title,\nkey,value\n"), Ok(("key=value|title=".into(), vec![TITLE])));
         assert_eq!(parse("--no-header", "key,value\n"), Ok(("key=value".into(), vec![])));
-        assert_eq!(parse("", "id,name\na, 1\n"), Ok(("a= 1|id=name".into(), vec![SPACES, HEADER_LOADED])));
     }
 
     #[test]

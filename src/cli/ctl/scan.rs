@@ -1,5 +1,7 @@
 //! `ctl scan`: reads a range of keys page by page, and prints rows that `ctl load` reads back exactly.
 
+use std::io::{IsTerminal, stdout};
+
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use clap::Args;
@@ -7,7 +9,7 @@ use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
-use super::{End, accepted, decode, operate::refused, usage};
+use super::{End, accepted, decode, operate::refused, rows::is_ambiguous, usage};
 use crate::{
     api::keys::Scanned,
     backup::{END_OF_ESCAPES, KEY_BYTES_MAX, PairReader},
@@ -22,6 +24,9 @@ use crate::{
 /// Rows that a node gives at most for one request.
 pub(super) const PAGE_ROWS: u64 = 10_000;
 
+/// Rows that a terminal or a page of JSON gets without `--limit` and `--all`.
+const DEFAULT_ROWS: u64 = 100;
+
 /// The options of `scan`.
 #[derive(Debug, Default, Args)]
 pub struct Scan {
@@ -34,9 +39,9 @@ pub struct Scan {
     /// Only keys that begin with PREFIX; without a value, with START
     #[arg(long, conflicts_with = "end")]
     pub(super) prefix: Option<Option<String>>,
-    /// Maximum number of keys
-    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=PAGE_ROWS))]
-    pub(super) limit: u64,
+    /// Maximum number of keys [default: 100 for a terminal and for a page of JSON, otherwise all]
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..=PAGE_ROWS))]
+    pub(super) limit: Option<u64>,
     /// All keys, without a limit
     #[arg(long, conflicts_with = "limit")]
     pub(super) all: bool,
@@ -235,7 +240,9 @@ pub(super) async fn scan<E: Env>(client: &Client<E>, scan: Scan) -> End {
         }
         return End::Done;
     }
-    let mut left = if all { u64::MAX } else { limit };
+    // Rows in a file or a pipe do not show that some are missing. A page of JSON names its next key.
+    let is_limited = !all && (out::is_json() || stdout().is_terminal());
+    let mut left = limit.unwrap_or(if is_limited { DEFAULT_ROWS } else { u64::MAX });
     while left > 0 && !pages.is_done() {
         let (page, body) = match pages.read(client, left.min(PAGE_ROWS)).await {
             Ok(read) => read,
@@ -272,7 +279,10 @@ pub(super) async fn scan<E: Env>(client: &Client<E>, scan: Scan) -> End {
 /// The rows as they are, unless one of them needs escapes. Then two lines around all of them say so to `ctl load`.
 fn rows_text(rows: &[(Bytes, Bytes)]) -> String {
     let plain: Option<String> = rows.iter().map(|(key, value)| plain_row(key, value)).collect();
-    plain.unwrap_or_else(|| {
+    // `load` would ask whether such a first row is a title.
+    let has_title = rows.first().is_some_and(|(_, value)| value.is_empty())
+        && rows.get(1).is_none_or(|(_, value)| !value.is_empty());
+    plain.filter(|_| !has_title).unwrap_or_else(|| {
         let lines = rows.iter().map(|(key, value)| format!("{}\t{}\n", out::escape(key), out::escape(value)));
         format!("{FIRST_LINE}\n{}{END_OF_ESCAPES}\n", lines.collect::<String>())
     })
@@ -286,7 +296,7 @@ fn keys_text(rows: &[(Bytes, Bytes)]) -> String {
 fn plain_row(key: &[u8], value: &[u8]) -> Option<String> {
     let (key, value) = out::plain(key).zip(out::plain(value))?;
     let is_plain = key.len() <= KEY_BYTES_MAX && !key.starts_with(MARK) && !PairReader::is_header(key);
-    is_plain.then(|| format!("{key}\t{value}\n"))
+    (is_plain && !is_ambiguous(key, value)).then(|| format!("{key}\t{value}\n"))
 }
 
 #[cfg(test)]
