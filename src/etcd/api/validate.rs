@@ -12,11 +12,12 @@ use crate::format::{
 const LIST_MAX: usize = 128;
 /// Compares and operations at all depths together. Two bytes on the wire take hundreds in memory.
 const ITEMS_MAX: usize = 8192;
+/// Levels of transactions, including the outermost one.
 const DEPTH_MAX: usize = 32;
 
 /// Refuses an encoded transaction that would take too much memory once it is decoded.
 pub(crate) fn check_size(message: &[u8]) -> Result<(), Status> {
-    count_items(message, 0, &mut 0)
+    count_items(message, 1, &mut 0)
 }
 
 fn count_items(mut txn: &[u8], depth: usize, items: &mut usize) -> Result<(), Status> {
@@ -24,10 +25,13 @@ fn count_items(mut txn: &[u8], depth: usize, items: &mut usize) -> Result<(), St
     const NESTED: u32 = 4;
     // The decoder reports malformed bytes, but it would skip a group and decode what follows.
     let malformed = || Status::invalid("the transaction is malformed");
+    if depth > DEPTH_MAX {
+        return Err(Status::TOO_MANY_OPS);
+    }
     while !txn.is_empty() {
         let (number, value) = next_field(&mut txn).ok_or_else(malformed)?;
         *items += 1;
-        if *items > ITEMS_MAX || depth > DEPTH_MAX {
+        if *items > ITEMS_MAX {
             return Err(Status::TOO_MANY_OPS);
         }
         let Wire::Bytes(mut op) = value else { continue };
@@ -122,4 +126,22 @@ fn writes(branch: &[RequestOp]) -> Result<Writes<'_>, Status> {
     }
     branch.iter().filter_map(|op| op.request_put.as_ref()).try_for_each(|put| all.put(&put.key))?;
     Ok(all)
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message;
+
+    use super::*;
+
+    #[test]
+    fn transactions_nest_32_deep() {
+        let wrap = |txn| TxnRequest {
+            success: vec![RequestOp { request_txn: Some(txn), ..RequestOp::default() }],
+            ..TxnRequest::default()
+        };
+        let nested = |levels| (1..levels).fold(TxnRequest::default(), |txn, _| wrap(txn)).encode_to_vec();
+        assert!(check_size(&nested(32)).is_ok());
+        assert!(check_size(&nested(33)).is_err());
+    }
 }
