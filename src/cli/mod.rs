@@ -13,7 +13,6 @@ macro_rules! eprintln {
 }
 
 pub mod cert;
-mod claim;
 pub mod config;
 pub mod ctl;
 mod data_dir;

@@ -13,9 +13,7 @@ use rustix::process::{Resource, Rlimit};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::{
-    NodeArgs,
-    claim::{self, Claim},
-    hook,
+    NodeArgs, hook,
     log::Log,
     memory, own_address, run_as,
     security::{self, Protection},
@@ -50,17 +48,13 @@ pub fn serve(args: NodeArgs, log: &Log) -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    let switched = run_as::switch_user(claim::shared_folder(&config.dir_data).unwrap_or(&config.dir_data));
-    let (as_root, claim) = match switched.and_then(|warning| Ok((warning, Claim::take(&config.dir_data)?))) {
-        Ok(both) => both,
+    let as_root = match run_as::switch_user(&config.dir_data) {
+        Ok(warning) => warning,
         Err(error) => {
             eprintln!("matrixkv: {error}");
             return ExitCode::FAILURE;
         }
     };
-    if let Some(claim) = &claim {
-        config.dir_data.clone_from(&claim.folder);
-    }
     log.name_node(&config.prophet.name);
     as_root.iter().for_each(|warning| tracing::warn!("{warning}"));
     warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
@@ -109,13 +103,6 @@ pub fn serve(args: NodeArgs, log: &Log) -> ExitCode {
             tracing::error!("this node ends, since it cannot start again: {}", start_again(log));
             ExitCode::FAILURE
         }
-        Err(Ended::Dismissed(why)) => {
-            if let Some(Err(error)) = claim.map(|claim| claim.retire()) {
-                tracing::error!("the data folder cannot be marked as removed: {error}");
-            }
-            tracing::error!("this node ends: {why}");
-            ExitCode::FAILURE
-        }
         Err(Ended::Failed(error)) => {
             // `eprintln` would wait, and panic if standard error cannot be written.
             tracing::error!("this node ends: {error}");
@@ -129,8 +116,6 @@ enum Ended {
     Failed(String),
     /// See [`NodeError::Damaged`].
     Damaged(String),
-    /// See [`NodeError::is_dismissal`].
-    Dismissed(String),
 }
 
 impl From<String> for Ended {
@@ -220,7 +205,6 @@ async fn run(options: NodeOptions, protection: Protection, fault_hook: Option<So
             Ok(Err(error @ NodeError::Damaged { .. })) if !stopped.is_raised() => {
                 return Err(Ended::Damaged(error.to_string()));
             }
-            Ok(Err(error)) if error.is_dismissal() => return Err(Ended::Dismissed(error.to_string())),
             Ok(outcome) => return outcome.map_err(|error| error.to_string().into()),
             Err(_) => "node",
         },

@@ -4,7 +4,7 @@ use std::{path::PathBuf, process::ExitCode};
 
 use clap::Args;
 
-use super::{KeyFlags, claim, security};
+use super::{KeyFlags, security};
 use crate::{env::real::RealEnv, node::TakenBack};
 
 /// The options of `take-back`.
@@ -40,9 +40,6 @@ pub fn take_back(args: TakeBackArgs) -> ExitCode {
 
 fn run(args: TakeBackArgs) -> Result<TakenBack, String> {
     let config = args.keys.load(args.cfg)?.config;
-    if claim::shared_folder(&config.dir_data).is_some() {
-        return Err(format!("dir-data = {:?} stands for several folders; name one with --data", config.dir_data));
-    }
     let runtime = super::runtime();
     let taken = runtime.block_on(async {
         let env = RealEnv::connected(None, security::read_tls(&mut config.clone())?);

@@ -303,6 +303,7 @@ fn values_out_of_range_are_refused() {
         ("raft.tick-interval = 100", "expected a duration from \"1ms\" to \"1m\""),
         ("raft.tick-interval = \"0s\"", "expected a duration from \"1ms\" to \"1m\""),
         ("raft.max-entry-bytes = \"99999999TB\"", "expected a size from \"1KB\" to \"1GB\""),
+        ("dir-data = \"/data/store-{n}\"", "expected a path without {n}"),
         ("capacity = 0", "expected a size from \"1B\" to"),
         ("prophet.replication.max-replicas = 10", "expected a number from 1 to 9"),
         ("prophet.replication.max-replicas = \"3\"", "expected a number from 1 to 9"),

@@ -25,6 +25,7 @@ impl Config {
     pub fn validate(&self, file_name: &str) -> Result<(), ConfigError> {
         let checks = [
             check_hosts,
+            check_dir_data,
             check_raft,
             |config: &Config| config.cluster.check(),
             check_frames,
@@ -316,6 +317,15 @@ fn collide(left: &str, right: &str) -> bool {
 
 pub(super) fn quoted(text: &str) -> String {
     toml::Value::from(text).to_string()
+}
+
+/// Releases before 0.2.0 replaced `{n}` by a number. Taken literally, such a path would start an empty node.
+fn check_dir_data(config: &Config) -> Result<(), Fault> {
+    if config.dir_data.file_name().is_some_and(|name| name.to_string_lossy().contains("{n}")) {
+        let valid = "a path without {n}; give each node one of the numbered directories, see docs/upgrades.md";
+        return Err(("dir-data", format!("{:?}", config.dir_data), valid.into()));
+    }
+    Ok(())
 }
 
 /// Clients parse it, and some of them exit if that fails.

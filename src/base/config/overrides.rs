@@ -60,9 +60,7 @@ pub(super) fn hidden_folders(
     let used = expand_home(settings.text("dir-data").as_ref());
     let mut warnings = Vec::new();
     for folder in folders.iter().map(|folder| expand_home(folder.as_ref())).filter(|folder| !is_same(folder, &used)) {
-        // A path with `{n}` stands for numbered folders, of which the first is taken first.
-        let first = folder.to_string_lossy().replace("{n}", "1");
-        let state = match has_data(first.as_ref()) {
+        let state = match has_data(&folder) {
             Ok(true) => "holds a node's data",
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
                 "cannot be read and may hold a node's data"
