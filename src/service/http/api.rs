@@ -1,5 +1,7 @@
 //! The paths of the API.
 
+use std::time::Duration;
+
 use axum::{
     Router as App,
     extract::Request,
@@ -33,6 +35,7 @@ use crate::{
     metrics::Audience,
     port::{Handler, Port, PortOwner},
     probe::probe_each,
+    types::Instant,
 };
 
 /// The API, for one connection.
@@ -51,7 +54,19 @@ pub(crate) async fn serve<E: Env>(front: Front<E>, port: Port<E>, owner: &PortOw
 /// The paths that are served beyond the limits of connections.
 const PROBES: [&str; 5] = ["/health", "/ready", "/metrics", "/status", "/version"];
 
+/// A new node holds requests for keys for up to this time after its start, while it waits for replicas. A cluster whose
+/// nodes start together needs a few seconds for those, and a first `curl` does not retry.
+const HOLD_MAX: Duration = Duration::from_secs(15);
+const HOLD_POLL: Duration = Duration::from_millis(50);
+
 impl<E: Env> Api<E> {
+    async fn hold(&self, until: Instant) {
+        let (env, status) = (&self.front.env, &self.front.status);
+        while status.serves_no_key_since().is_some() && !status.is_stopping() && env.now() < until {
+            env.sleep(HOLD_POLL).await;
+        }
+    }
+
     /// Requests for keys do not pass axum's router, whose layers each allocate and copy.
     async fn route(&self, request: Request) -> Response {
         let path = request.uri().path();
@@ -64,6 +79,9 @@ impl<E: Env> Api<E> {
                 return Box::pin(admission::answer(&self.front, &self.other_paths, request)).await;
             }
             _ => {}
+        }
+        if let Some(start) = self.front.status.serves_no_key_since() {
+            Box::pin(self.hold(start + HOLD_MAX)).await;
         }
         let (head, body) = request.into_parts();
         let front = match authorize(&head, &self.front) {

@@ -319,8 +319,15 @@ impl<E: Env> Router<E> {
         self.node.why_no_writes().map_or(Ok(()), |why| Err(Error::new(Cause::Starting, why)))
     }
 
-    /// Refuses a request before this node has a store.
+    /// Refuses a client's request while this node serves no key.
+    #[inline]
+    pub(crate) fn demand_serving(&self) -> Result<(), Error> {
+        if self.node.serves_no_key_since().is_some() { self.demand_writable() } else { Ok(()) }
+    }
+
+    /// Refuses a request before this node has a store, and serves keys.
     pub(crate) fn demand_store(&self) -> Result<(), Error> {
+        self.demand_serving()?;
         if self.store().is_none() { Err(Error::new(Cause::Starting, NOT_REGISTERED)) } else { Ok(()) }
     }
 
@@ -555,6 +562,7 @@ impl<E: Env> Router<E> {
                     RefusalCause::DiskFull
                     | RefusalCause::Invalid
                     | RefusalCause::StaleNumber(_)
+                    | RefusalCause::ReusedName
                     | RefusalCause::Panicked
                     | RefusalCause::KeyIsBusy(_)
                     | RefusalCause::Lost => Next::Failed(error()),

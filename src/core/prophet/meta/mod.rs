@@ -233,7 +233,7 @@ impl MetaMachine {
     }
 
     fn count_places(&mut self) {
-        self.places = places::count(&self.head.settings.location_labels, &self.stores);
+        self.places = places::count(&self.head.settings, &self.stores);
     }
 
     fn take_id(&mut self) -> u64 {
@@ -287,6 +287,11 @@ impl Machine for MetaMachine {
                 self.delete(format6::OWN_SETTINGS, 0, batch).map(|()| Reply::Done)
             }
             Command::ShareSettings(_) => Ok(Reply::Void),
+            Command::RaiseGeneration(generation) => {
+                self.head.settings.first_generation = generation.max(self.head.settings.first_generation);
+                self.policy_changed();
+                Ok(Reply::Done)
+            }
             Command::RaiseVersion => {
                 self.head.version = self.next_version().unwrap_or(self.head.version);
                 Ok(Reply::Done)
