@@ -1,5 +1,7 @@
 //! Requests with the headers that a browser sends for a foreign page.
 
+use std::io::{BufRead, BufReader};
+
 use crate::support::{Answer, Folder, Line, Node, Plan, done, next_host};
 
 const SET: &str = r#"{"key":"k","value":"v"}"#;
@@ -73,6 +75,23 @@ fn rebound_name_is_refused_on_every_port_with_data() {
     // With users the page has no token, and the console must be able to ask for one.
     done(&node, &["user", "add", "root", "--role", "admin"]);
     assert_eq!(status("page.example"), 401);
+}
+
+#[test]
+fn request_line_does_not_run_as_a_redis_command() {
+    let folder = Folder::new();
+    let host = next_host();
+    let mut node = Plan::member(&folder.0, &host, "", &format!("redis.addr = \"{host}:6379\"")).start();
+    node.wait_until_ready();
+    assert!(node.writes("/registry/a", "v"));
+    for method in ["DEL", "SET", "APPEND", "RENAME", "GET"] {
+        let mut line = Line::open(&node.plan.address_at(6379));
+        line.send(format!("{method} /registry/a HTTP/1.1\r\nHost: page.example:6379\r\n\r\n").as_bytes());
+        let mut reply = String::new();
+        BufReader::new(line.0).read_line(&mut reply).unwrap();
+        assert!(reply.starts_with("-ERR") && reply.contains("this is HTTP"), "{method}: {reply}");
+    }
+    assert!(node.reads("/registry/a", "v"));
 }
 
 #[test]

@@ -37,6 +37,13 @@ pub(super) struct Allowed {
 #[error("Protocol error: {0}")]
 pub(super) struct Malformed(String);
 
+/// Whether an inline request is the first line of an HTTP request. A web page can choose its method and its path, as in
+/// `DEL /key HTTP/1.1`, so the line must not run as a command.
+fn is_http(line: &[u8]) -> bool {
+    let words = Vec::from_iter(line.trim_ascii_end().splitn(4, |byte| *byte == b' '));
+    matches!(words[..], [_, [b'/', ..], b"HTTP/1.0" | b"HTTP/1.1"])
+}
+
 fn malformed(why: impl Into<String>) -> Malformed {
     Malformed(why.into())
 }
@@ -126,6 +133,7 @@ impl Reader {
                         self.skip(Skip::TooLong);
                     }
                 }
+                None if is_http(&line) => return Err(malformed("this is HTTP, and the port takes the Redis protocol")),
                 None => {
                     let words = inline::words(&line).ok_or_else(|| malformed("unbalanced quotes in request"))?;
                     if !words.is_empty() {

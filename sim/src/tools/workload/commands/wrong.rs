@@ -60,7 +60,7 @@ const COMMANDS: [(&str, &str); 44] = [
 /// The last bytes that a client sends over a connection, how the replies begin, and whether the node then closes it.
 const ENDINGS: [(&str, &[&str], bool); 7] = [
     ("QUIT\r\nSET KEY wrong\r\n", &["OK"], true),
-    ("POST / HTTP/1.1\r\nHost: node\r\n\r\nSET KEY wrong\r\n", &["ERR this is HTTP"], true),
+    ("POST / HTTP/1.1\r\nHost: node\r\n\r\nSET KEY wrong\r\n", &["ERR Protocol error: this is HTTP"], true),
     ("Host: node\r\nSET KEY wrong\r\n", &["ERR this is HTTP"], true),
     ("PING\r\n*1\r\n:1\r\nSET KEY wrong\r\n", &["PONG", "ERR Protocol error"], true),
     ("*3\r\n$3\r\nSET\r\n$-5\r\nKEY\r\n", &["ERR Protocol error"], true),
