@@ -99,9 +99,9 @@ pub fn hash_digits(secret: &[u8]) -> String {
 impl Access {
     /// `users` are those that the node knew last, if it ever did.
     pub fn new(config: &SecurityConfig, users: Option<Vec<User>>) -> Access {
-        let expects_admin = config.first_admin.is_some();
+        let expects_admin = config.first_admin.is_some() && config.token_auth;
         Access {
-            wants_tokens: config.token_auth || expects_admin,
+            wants_tokens: config.token_auth,
             is_open: !config.has_tls() || config.client_cert_auth || config.insecure || !config.token_auth,
             expects_admin,
             known: RwLock::new(users.map(|users| Arc::new(Users::new(users)))),

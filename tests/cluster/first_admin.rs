@@ -20,9 +20,9 @@ fn a_node_with_a_token_serves_nobody_until_the_first_administrator_exists() {
     let (secret, no_token) = (new_secret(&folder, "secret"), folder.0.join("no-token").display().to_string());
     fs::write(&no_token, section_of(&secret, "CERTIFICATE") + &section_of(&secret, "PRIVATE KEY")).unwrap();
     let member = start(Plan::member(&folder.0, &next_host(), "", ""), &no_token);
-    // Not even these settings let a request in without a token.
+    // Not even a client certificate lets a request in without a token.
     let plan = Plan::store(&folder.0, &next_host(), &[&member.plan.host]);
-    let config = format!("{}\n[security]\ntoken-auth = false\nclient-cert-auth = true", plan.config);
+    let config = format!("{}\n[security]\nclient-cert-auth = true", plan.config);
     let mut store = start(Plan { config, ..plan }, &secret);
     store.wait_for_log("registered cluster");
     for credential in [&secret, &no_token] {
@@ -34,6 +34,21 @@ fn a_node_with_a_token_serves_nobody_until_the_first_administrator_exists() {
     let _member = start(member.stop(), &secret);
     within("the token is valid", || ctl(&store, &["--secret", &secret, "set", "k", "v"]).0 == 0);
     assert!(ctl(&store, &["--secret", &no_token, "get", "k"]).2.contains("401"));
+}
+
+#[test]
+fn an_administrator_who_has_lost_all_tokens_gets_back_in_with_the_secret() {
+    let folder = Folder::new();
+    let secret = new_secret(&folder, "secret");
+    let node = start(Plan::member(&folder.0, &next_host(), "", ""), &secret);
+    within("it is ready", || ctl(&node, &["--secret", &secret, "health", "--ready"]).0 == 0);
+    done(&node, &["--secret", &secret, "user", "rotate", "admin", "--keep-old", "0"]);
+    let plan = node.stop();
+    let config = format!("{}\n[security]\ntoken-auth = false\nclient-cert-auth = true", plan.config);
+    let node = start(Plan { config, ..plan }, &secret);
+    within("it is ready", || ctl(&node, &["--secret", &secret, "health", "--ready"]).0 == 0);
+    done(&node, &["--secret", &secret, "user", "add", "root", "--role", "admin"]);
+    assert_ne!(ctl(&node, &["--ca", &secret, "user", "list"]).0, 0, "a client without a certificate is admitted");
 }
 
 #[test]
