@@ -197,7 +197,13 @@ fn a_restore_keeps_the_limit_and_its_absence() {
     let backup = folder.0.join("backup");
     shared.ctl(&["backup", backup.to_str().unwrap()]);
     let files = fs::read_dir(&backup).unwrap().filter_map(|file| fs::read_to_string(file.unwrap().path()).ok());
-    assert_eq!(String::from_iter(files).matches("prefixes-apply").count(), 1);
+    // The `ctl` of 0.1.7 drops unknown fields. It must not find a `keyspace` without its limit.
+    let text = String::from_iter(files);
+    assert_eq!(
+        [r#""keyspace":"shop""#, r#""limited-keyspace":"shop""#].map(|field| text.matches(field).count()),
+        [2, 1],
+        "the owner and `earlier` have the whole keyspace"
+    );
 
     let restored = with_etcd(&folder, "");
     done(&restored, &["restore", backup.to_str().unwrap()]);

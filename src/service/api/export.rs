@@ -87,9 +87,10 @@ pub struct ExportedUser {
     /// The user whose keyspace of etcd's API it has in place of its own, or `default`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keyspace: Option<String>,
-    /// Whether `read` and `write` also limit its keys in that keyspace. Unlike in `put`, the default is false.
-    #[serde(default, rename = "prefixes-apply", skip_serializing_if = "std::ops::Not::not")]
-    pub prefixes_apply: bool,
+    /// As `keyspace`, for a user whose `read` and `write` also limit its keys there. A `ctl` that does not know this field
+    /// drops the keyspace with it, and cannot turn the user into one that has all its keys.
+    #[serde(default, rename = "limited-keyspace", skip_serializing_if = "Option::is_none")]
+    pub limited_keyspace: Option<String>,
     /// Whether it has the right to back up.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub backup: bool,

@@ -103,9 +103,11 @@ impl<E: Env> Administrator<E> {
 
     /// Adds a user that the cluster lacks.
     async fn add_user(&self, user: &ExportedUser) -> Result<Result<(), String>, Failure> {
-        let ExportedUser { name, token_hash, role, read, write, keyspace, prefixes_apply, backup } = user.clone();
+        let ExportedUser { name, token_hash, role, read, write, keyspace, limited_keyspace, backup } = user.clone();
+        let is_limited = limited_keyspace.is_some();
+        let keyspace = limited_keyspace.or(keyspace);
         // A user from before cluster version 18 keeps its whole keyspace, which is not the default of `put`.
-        let prefixes_apply = is_shared_keyspace(&name, keyspace.as_deref()).then_some(prefixes_apply);
+        let prefixes_apply = is_shared_keyspace(&name, keyspace.as_deref()).then_some(is_limited);
         let put = Change::Put { name, token_hash, role, read, write, keyspace, prefixes_apply, backup };
         self.command("/users", put, |answer| lists_user(answer, &user.name) == Some(true)).await
     }
@@ -122,7 +124,7 @@ impl<E: Env> Administrator<E> {
             read: vec![],
             write: vec![],
             keyspace: None,
-            prefixes_apply: false,
+            limited_keyspace: None,
             backup: false,
         };
         self.add_user(&user).await.map_err(|failure| match failure {
@@ -152,7 +154,8 @@ impl<E: Env> Administrator<E> {
         }
         // A user whose keyspace others share gets it only if it names it too.
         let is_shared = |name: &str| {
-            users.iter().any(|user| user.keyspace.as_deref().is_some_and(|it| it == name || it == Keyspace::DEFAULT))
+            let mut named = users.iter().flat_map(|user| user.keyspace.iter().chain(&user.limited_keyspace));
+            named.any(|it| it == name || it == Keyspace::DEFAULT)
         };
         let with_keyspace = |user: &ExportedUser| {
             let keyspace = user.keyspace.clone().or_else(|| is_shared(&user.name).then(|| user.name.clone()));

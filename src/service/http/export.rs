@@ -53,7 +53,8 @@ impl From<&User> for ExportedUser {
     fn from(user: &User) -> ExportedUser {
         let users::User { name, role, read, write, keyspace, prefixes_apply, backup, .. } = user.into();
         let token_hash = user.token_hash.iter().map(|byte| format!("{byte:02x}")).collect();
-        ExportedUser { name, token_hash, role, read, write, keyspace, prefixes_apply, backup }
+        let (keyspace, limited_keyspace) = if prefixes_apply { (None, keyspace) } else { (keyspace, None) };
+        ExportedUser { name, token_hash, role, read, write, keyspace, limited_keyspace, backup }
     }
 }
 
