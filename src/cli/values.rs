@@ -57,6 +57,9 @@ pub(super) fn node(text: &str, has_tls: bool) -> Result<String, String> {
     if host.is_empty() || host.contains(['/', '?', ' ']) {
         return Err(format!("--node: {host:?} is not host:port; several nodes have commas between them"));
     }
+    if host.parse::<std::net::Ipv6Addr>().is_ok() {
+        return Err(format!("--node: write the IPv6 address in brackets, as [{host}] or [{host}]:{PORT}"));
+    }
     Ok(if host.contains(':') && !host.ends_with(']') { address.to_owned() } else { format!("{address}:{port}") })
 }
 
@@ -76,9 +79,12 @@ mod tests {
         ] {
             assert_eq!(node(text, true).as_deref(), Ok(address));
         }
-        for (text, why) in
-            [("https://host:1", "--ca"), ("redis://host:1", "expected"), ("http://host:1/ui", "not host")]
-        {
+        for (text, why) in [
+            ("https://host:1", "--ca"),
+            ("redis://host:1", "expected"),
+            ("fd00::1", "brackets"),
+            ("http://host:1/ui", "not host"),
+        ] {
             assert!(node(text, false).unwrap_err().contains(why), "{text}");
         }
     }
