@@ -210,6 +210,17 @@ fn every_node_knows_the_users_and_remembers_them() {
     assert_token_is_not_stored(&second.plan.data(), &another);
 }
 
+/// Adds the user of a restore as a restore does, since `ctl user add` refuses its name. Returns its token.
+fn add_restorer(admin: &str, node: &Node) -> String {
+    let token = "token-of-the-restore";
+    let hash = matrixkv::front::hash_digits(token.as_bytes());
+    let put =
+        serde_json::json!({ "command": "put", "name": "matrixkv-restore", "role": "admin", "token-sha256": hash });
+    let head = format!("authorization: Bearer {admin}\r\n");
+    assert_eq!(crate::watch_http::send(node, "POST /users", &head, &put.to_string()).answer().status, 200);
+    token.into()
+}
+
 fn assert_names_remedies(output: &str) {
     assert!(output.contains("--secret") && output.contains("security.trusted-networks"), "{output}");
 }
@@ -250,7 +261,7 @@ fn several_nodes_on_an_untrusted_network_get_users_only_by_a_restore() {
         (add(None, &old, &["root", "--role", "admin"]), folder.0.join("backup").display().to_string());
     done(&old, &["--token", &admin, "backup", &backup]);
     // An earlier restore has ended before it could remove its user, and has printed the token.
-    let restorer = add(None, &first, &["matrixkv-restore", "--role", "admin"]);
+    let restorer = add_restorer("none", &first);
     done(&first, &["--token", &restorer, "restore", &backup]);
     assert!(second.get("k").status == 401 && by(&admin, &second, &["get", "k"]).1.contains("private"));
     assert!(!by(&admin, &first, &["user", "list"]).1.contains("matrixkv-restore"));
@@ -267,7 +278,7 @@ fn the_last_user_stays() {
     assert_eq!(node.get("k").status, 401);
 
     // A restore removes the user of that name, so it must not be the only one that protects the keys.
-    let restorer = add(Some(&admin), &node, &["matrixkv-restore", "--role", "admin"]);
+    let restorer = add_restorer(&admin, &node);
     let backup = folder.0.join("backup").display().to_string();
     for command in [&["user", "remove", "root"][..], &["set", "k", "private"], &["backup", &backup]] {
         assert!(by(&restorer, &node, command).0, "{command:?}");
