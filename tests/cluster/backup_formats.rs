@@ -131,6 +131,48 @@ pub mod encrypted {
     }
 
     #[test]
+    fn no_backup_that_the_identity_opens_is_pruned_for_one_that_it_does_not() {
+        let folder = Folder::new();
+        let s3 = Server::start();
+        let node = filled(&folder);
+        let series = Series { s3: &s3, node: &node, root: "nightly" };
+        let (_, key, public) = keys(&folder, "key");
+        let (_, _, lost) = keys(&folder, "lost");
+        series.add(&["--keep", "2", "--encrypt-to", &public, "--identity", &key]);
+        let mismatched = ["backup", "nightly", "--keep", "1", "--encrypt-to", &lost, "--identity", &key];
+        assert!(s3.ctl(&node, &mismatched, 2).contains("--identity has no private key for --encrypt-to"));
+        assert_eq!(series.summary(), "1");
+
+        series.add(&["--keep", "2", "--encrypt-to", &lost]);
+        series.add(&["--keep", "2", "--encrypt-to", &public, "--identity", &key]);
+        assert_eq!(series.summary(), "1 2 3", "the second backup does not count");
+        series.add(&["--keep", "2", "--encrypt-to", &public, "--identity", &key]);
+        assert_eq!(series.summary(), "3 4");
+    }
+
+    #[test]
+    fn an_increment_needs_only_the_key_of_its_own_run() {
+        let folder = Folder::new();
+        let s3 = Server::start();
+        let node = filled(&folder);
+        let series = Series { s3: &s3, node: &node, root: "nightly" };
+        let (old, _, old_public) = keys(&folder, "old");
+        let (new, new_key, new_public) = keys(&folder, "new");
+        let both = folder.0.join("both").display().to_string();
+        fs::write(&both, [old, new].map(|key| key.to_string().expose_secret().to_owned()).join("\n")).unwrap();
+        let is_increment = |options: &[&str]| {
+            let options = [&["--keep", "9", "--increments", "9", "--identity", &both], options].concat();
+            series.add(&options).contains("of changes since")
+        };
+        assert!(!is_increment(&["--encrypt-to", &old_public]));
+        assert!(!is_increment(&["--encrypt-to", &new_public]), "the key has changed");
+        assert!(is_increment(&["--encrypt-to", &new_public]));
+        s3.ctl(&node, &["backup", &series.path(2), "--verify", "--identity", &new_key], 0);
+        assert!(!is_increment(&[]), "the encryption has ended");
+        s3.ctl(&node, &["backup", &series.path(3), "--verify"], 0);
+    }
+
+    #[test]
     fn a_series_is_verified_and_pruned_with_the_public_key_alone() {
         let folder = Folder::new();
         let s3 = Server::start();

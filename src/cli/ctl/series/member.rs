@@ -29,6 +29,9 @@ pub(super) struct Begun {
     pub time: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub follows: Option<Followed>,
+    /// A hash of the public key for which the backup is encrypted. Releases before 0.2.0 do not note it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recipient: Option<u64>,
 }
 
 /// The points of a continuous backup in one folder. They stay there even if its full backup fails.
@@ -75,6 +78,12 @@ pub(super) struct Member {
     /// Also true if its folder cannot be listed, and may have an increment.
     pub is_increment: bool,
     pub verified: Option<Verified>,
+    /// Whether its files are encrypted.
+    pub is_encrypted: bool,
+    /// See [`Begun::recipient`].
+    pub recipient: Option<u64>,
+    /// Whether the command has an `--identity` that does not open it.
+    pub is_for_other_key: bool,
     /// Whether it has a folder with points.
     pub has_points: bool,
     /// `None` unless a continuous backup has made it.
@@ -100,17 +109,6 @@ fn read_note<T: DeserializeOwned>(storages: &Storages, path: &Path, entries: &[E
     note.map(Some).map_err(|_| io::Error::new(ErrorKind::InvalidData, format!("{} is damaged", path.display())))
 }
 
-/// The header of the backup whose first file is at `path`; `None` if that is damaged.
-fn read_header(storages: &Storages, path: &Path, entries: &[Entry]) -> io::Result<Option<Header>> {
-    match Header::read(storages, path) {
-        Err(error) if error.kind() == NO_KEY => {
-            read_note(storages, &path.with_file_name(HEADER), entries)?.ok_or(error).map(Some)
-        }
-        Err(error) if error.kind() == ErrorKind::InvalidData => Ok(None),
-        read => read,
-    }
-}
-
 impl Member {
     /// `None` if the folder has nothing of a backup.
     pub fn read(storages: &Storages, root: &Path, name: &str) -> Option<Member> {
@@ -132,8 +130,7 @@ impl Member {
         if files.is_empty() && begun.is_none() && heartbeat.is_none() {
             return None;
         }
-        let header =
-            files.first().and_then(|first| member.or_note(read_header(storages, &folder.join(&first.name), &entries)));
+        let header = files.first().and_then(|first| member.read_header(storages, &folder.join(&first.name), &entries));
         let verified = member.or_note(read_note(storages, &folder.join(VERIFIED), &entries));
         let marks = entries.iter().filter(|entry| entry.name.starts_with(READING));
         let marks = marks.map(|entry| (entry.name.clone(), entry.modified)).collect();
@@ -142,6 +139,8 @@ impl Member {
             sequence: begun.as_ref().and(sequence_in(name)),
             has_points: entries.iter().any(|entry| entry.name == POINTS),
             follows: begun.as_ref().and_then(|begun| begun.follows),
+            is_encrypted: entries.iter().any(|entry| entry.name == HEADER),
+            recipient: begun.as_ref().and_then(|begun| begun.recipient),
             time: begun.map_or(last_change, |begun| Duration::from_secs(begun.time)),
             files: files.len(),
             bytes: files.iter().map(|file| file.bytes).sum(),
@@ -152,6 +151,19 @@ impl Member {
             marks,
             ..member
         })
+    }
+
+    /// The header of the backup whose first file is at `path`; `None` if that is damaged or cannot be read.
+    fn read_header(&mut self, storages: &Storages, path: &Path, entries: &[Entry]) -> Option<Header> {
+        let read = match Header::read(storages, path) {
+            Err(error) if error.kind() == NO_KEY => {
+                self.is_for_other_key = storages.has_identity();
+                read_note(storages, &path.with_file_name(HEADER), entries).and_then(|note| note.ok_or(error).map(Some))
+            }
+            Err(error) if error.kind() == ErrorKind::InvalidData => Ok(None),
+            read => read,
+        };
+        self.or_note(read)
     }
 
     fn or_note<T>(&mut self, read: io::Result<Option<T>>) -> Option<T> {
@@ -205,18 +217,18 @@ impl Member {
         self.sequence.is_some() && self.header.is_some() && self.verified.as_ref().is_some_and(is_same)
     }
 
-    /// The number of increments in its chain, if all backups of that are among `members` and have their files.
-    pub fn whole_chain(&self, members: &[Member]) -> Option<usize> {
+    /// This backup and those on which it builds, if all of them are among `members` and have their files.
+    pub fn whole_chain<'a>(&'a self, members: &'a [Member]) -> Option<Vec<&'a Member>> {
         let mut last = self;
-        let mut increments = 0;
+        let mut chain = Vec::new();
         while last.has_its_files() {
+            chain.push(last);
             if !last.is_increment {
-                return Some(increments);
+                return Some(chain);
             }
             last = members
                 .iter()
                 .find(|base| base.sequence < last.sequence && last.builds_on(base) && base.sequence.is_some())?;
-            increments += 1;
         }
         None
     }
@@ -224,7 +236,16 @@ impl Member {
     /// Whether it is one of the N backups that a run of this `cluster` may keep.
     pub fn counts(&self, members: &[Member], cluster: u64) -> bool {
         let is_consistent = self.verified.as_ref().is_some_and(|verified| verified.consistent);
-        is_consistent && self.cluster() == Some(cluster) && !self.is_of_copy && self.whole_chain(members).is_some()
+        let can_open = |chain: Vec<&Member>| chain.iter().all(|member| !member.is_for_other_key);
+        is_consistent
+            && self.cluster() == Some(cluster)
+            && !self.is_of_copy
+            && self.whole_chain(members).is_some_and(can_open)
+    }
+
+    /// Whether it is known to be encrypted for `recipient`, or to be plain if that is `None`.
+    pub fn is_for(&self, recipient: Option<u64>) -> bool {
+        self.recipient == recipient && self.is_encrypted == recipient.is_some()
     }
 }
 

@@ -20,6 +20,8 @@ mod saved_position;
 
 use std::{path::Path, time::Duration};
 
+use xxhash_rust::xxh3::xxh3_64;
+
 pub(super) use self::{
     follow::follow,
     list::list,
@@ -63,6 +65,11 @@ pub(super) fn time_of(storages: &Storages, folder: &Path) -> Option<Duration> {
     Some(Member::read(storages, folder.parent()?, folder.file_name()?.to_str()?)?.time)
 }
 
+/// A hash of the public key for which new files are encrypted.
+fn recipient_of(args: &BackupArgs) -> Option<u64> {
+    args.encrypt_to.as_ref().map(|key| xxh3_64(key.trim().as_bytes()))
+}
+
 async fn copy_and_prune<E: Env>(
     env: &E,
     nodes: &[String],
@@ -72,6 +79,7 @@ async fn copy_and_prune<E: Env>(
     args: &BackupArgs,
 ) -> Result<(), String> {
     let mut run = Run::next(env, storages, root).map_err(|error| error.to_string())?;
+    run.recipient = recipient_of(args);
     let begun = match run.begin() {
         Err(error) if !is_full(error.kind()) => return Err(error.to_string()),
         begun => begun,
@@ -99,7 +107,10 @@ async fn copy_and_prune<E: Env>(
     if let Ok(seen) = &before
         && let Some((increments_max, cluster)) = args.increments.zip(cluster)
         && let Some(last) = seen.members.iter().rfind(|member| member.counts(&seen.members, cluster))
-        && last.whole_chain(&seen.members).is_some_and(|increments| increments < increments_max as usize)
+        && let Some(chain) = last.whole_chain(&seen.members)
+        && chain.len() <= increments_max as usize
+        // The key of this run must be enough to restore its backup.
+        && chain.iter().all(|member| member.is_for(run.recipient))
     {
         match open(storages, [&root.join(&last.name)]) {
             Ok(opened) => base = Some(opened),

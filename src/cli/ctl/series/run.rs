@@ -36,6 +36,8 @@ pub(super) struct Run {
     hold: Option<Box<dyn Send>>,
     /// `None` unless it is a continuous backup's.
     pub follows: Option<Followed>,
+    /// See [`Begun::recipient`].
+    pub recipient: Option<u64>,
     /// The names of the backups that a [copy](super::origin) of the cluster has made.
     of_copies: BTreeSet<String>,
 }
@@ -81,6 +83,7 @@ impl Run {
             time,
             hold: None,
             follows: None,
+            recipient: None,
             of_copies: BTreeSet::new(),
         }
     }
@@ -98,7 +101,12 @@ impl Run {
         if self.hold.is_none() {
             self.hold = Some(self.storages.hold(&self.folder().join(RUNNING))?);
         }
-        let begun = Begun { name: self.name.clone(), time: self.time.as_secs(), follows: self.follows };
+        let begun = Begun {
+            name: self.name.clone(),
+            time: self.time.as_secs(),
+            follows: self.follows,
+            recipient: self.recipient,
+        };
         write_note(&self.storages, &self.folder().join(BEGUN), &begun)
     }
 

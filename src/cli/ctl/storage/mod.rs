@@ -78,6 +78,11 @@ impl Storages {
         (work(), self.take_obstacle())
     }
 
+    /// Whether the user has given a private key.
+    pub fn has_identity(&self) -> bool {
+        self.formats.has_identity()
+    }
+
     /// Whether the file of a backup at `path` is encrypted.
     pub fn is_encrypted(&self, path: &Path) -> io::Result<bool> {
         Formats::is_encrypted(&*self.of(path), path)

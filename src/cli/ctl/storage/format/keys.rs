@@ -40,10 +40,12 @@ impl Keys {
         let Some(public) = encrypt_to.map(str::trim) else { return Ok(keys) };
         // `age` refuses to mix keys that resist quantum computers with others.
         if let Ok(recipient) = public.parse::<x25519::Recipient>() {
+            keys.demand_identity_of(&recipient)?;
             let own = x25519::Identity::generate();
             keys.recipients = vec![Box::new(recipient), Box::new(own.to_public())];
             keys.identities.push(Box::new(own));
         } else if let Ok(recipient) = public.parse::<pq::Recipient>() {
+            keys.demand_identity_of(&recipient)?;
             let own = pq::Identity::generate();
             keys.recipients = vec![Box::new(recipient), Box::new(own.to_public())];
             keys.identities.push(Box::new(own));
@@ -53,6 +55,24 @@ impl Keys {
             );
         }
         Ok(keys)
+    }
+
+    /// Refuses an `--identity` that cannot open the files for `recipient`. The verification of a new backup would not
+    /// notice that, since it can use the key of this process.
+    fn demand_identity_of(&self, recipient: &impl Recipient) -> Result<(), String> {
+        if !self.has_identity {
+            return Ok(());
+        }
+        let probe = age::encrypt(recipient, &[]).map_err(|error| format!("--encrypt-to: {error}"))?;
+        let identities = self.identities.iter().map(|key| &**key as &dyn Identity);
+        if Decryptor::new(&probe[..]).and_then(|decryptor| decryptor.decrypt(identities)).is_err() {
+            return Err(
+                "--identity has no private key for --encrypt-to, so it could not open the backup. `age-keygen -y \
+                        FILE` prints its public keys; to change keys, put the old and the new one into the file"
+                    .into(),
+            );
+        }
+        Ok(())
     }
 
     /// Whether the user has given a private key.

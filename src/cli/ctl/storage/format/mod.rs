@@ -81,6 +81,10 @@ impl Formats {
         Ok(Formats { compresses: compress || encrypt_to.is_some(), keys: keys.transpose()?, seen: Mutex::default() })
     }
 
+    pub(super) fn has_identity(&self) -> bool {
+        self.keys.as_ref().is_some_and(Keys::has_identity)
+    }
+
     fn seen(&self) -> MutexGuard<'_, Seen> {
         self.seen.lock().expect("no holder panics")
     }
