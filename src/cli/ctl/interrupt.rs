@@ -3,13 +3,14 @@
 use std::{io, process, sync::OnceLock, time::Duration};
 
 use rustix::process::{Signal, getpid};
-use tokio::sync::oneshot;
 
 use super::End;
-use crate::env::{Env, real::stop_signal};
+use crate::env::{self, Env, Raise, real::stop_signal};
 
-/// The process ends after this time even if a storage still blocks it. Docker kills it after ten seconds.
+/// The process ends after this time even if a storage still blocks it.
 const GRACE: Duration = Duration::from_secs(5);
+/// The same for a command that still has work to do after the signal. Docker kills it after ten seconds.
+pub(super) const GRACE_MAX: Duration = Duration::from_secs(9);
 
 static CAUGHT: OnceLock<Signal> = OnceLock::new();
 
@@ -20,24 +21,36 @@ pub(super) fn check() -> io::Result<()> {
 
 /// Runs `work`. At a signal it drops that, and then lets the signal end the process.
 pub(super) async fn until_signal<E: Env>(env: &E, work: impl Future<Output = End>) -> End {
-    let (stop, stopped) = oneshot::channel();
+    let stopped = catch(env, GRACE);
+    let end = tokio::select! {
+        () = stopped.raised() => End::NotDone,
+        end = work => end,
+    };
+    end_if_caught();
+    end
+}
+
+/// Catches the first signal, raises the result, and ends the process `grace` later.
+pub(super) fn catch<E: Env>(env: &E, grace: Duration) -> env::Signal {
+    let stop = Raise::new();
+    let stopped = stop.signal();
     let signal = stop_signal();
     let clock = env.clone();
     env.spawn("wait for a signal", async move {
         let signal = signal.await;
         CAUGHT.get_or_init(|| signal);
-        let _ = stop.send(());
-        clock.sleep(GRACE).await;
+        stop.raise();
+        clock.sleep(grace).await;
         end_by(signal);
     });
-    let end = tokio::select! {
-        _ = stopped => End::NotDone,
-        end = work => end,
-    };
+    stopped
+}
+
+/// Lets a signal that was caught end the process.
+pub(super) fn end_if_caught() {
     if let Some(signal) = CAUGHT.get() {
         end_by(*signal);
     }
-    end
 }
 
 fn end_by(signal: Signal) {

@@ -9,13 +9,12 @@ use std::{
     time::Duration,
 };
 
-use xxhash_rust::xxh3::xxh3_64;
-
 use super::{
     full::{Following, FullBackup},
     lead::Candidate,
     member::{Followed, Member},
     moments::Restorable,
+    recipient_of,
     run::{Run, is_full, warn},
     saved_position::SavedPosition,
 };
@@ -29,7 +28,7 @@ use crate::{
         ctl::{
             End, ask,
             backup::{BackupArgs, shown},
-            file,
+            file, interrupt,
             notes::RUNNING,
             show::json,
             storage::place,
@@ -58,15 +57,21 @@ const MINUTE: Duration = Duration::from_secs(60);
 const REFUSAL_MAX: Duration = Duration::from_secs(10);
 /// The wait for Prophet must not delay the next point.
 const NOTE_TIMEOUT: Duration = Duration::from_secs(2);
+/// After a signal, a last point that fails is retried for this time.
+const LAST_POINT_RETRIES: Duration = Duration::from_secs(4);
+/// After a signal, the last point must be stored within this time, which ends before [`interrupt::GRACE_MAX`].
+const LAST_POINT_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Runs until a signal comes, unless its start fails or its token is refused.
+/// Runs until a signal comes, unless its start fails or its token is refused. After the signal it makes a last point, so
+/// that the backup has every write that was acknowledged before.
 pub(in crate::cli::ctl) async fn follow<E: Env>(env: &E, nodes: &[String], args: &BackupArgs) -> End {
     let (root, storages) = match place(&args.dir).and_then(|root| Ok((root, args.storages(env)?))) {
         Ok(both) => both,
         Err(why) => return usage(&why),
     };
     let following = Following { env: env.clone(), nodes: nodes.into(), storages, args: args.clone() };
-    let failure: Result<(), String> = async {
+    let stopped = interrupt::catch(env, interrupt::GRACE_MAX);
+    let outcome: Result<(), String> = async {
         // This refuses a place that has a single backup, before anything is written there.
         Run::next(env, &following.storages, &root).map_err(|error| error.to_string())?;
         loop {
@@ -77,18 +82,25 @@ pub(in crate::cli::ctl) async fn follow<E: Env>(env: &E, nodes: &[String], args:
                     shown(&root)
                 );
                 while !candidate.leads().unwrap_or(false) {
-                    env.sleep(PAUSE).await;
+                    if within(env, PAUSE, stopped.raised()).await.is_some() {
+                        return Ok(());
+                    }
                 }
             }
-            Continuous::resume(&following, &root)?.run_while_leading(&candidate).await?;
+            let mut continuous = Continuous::resume(&following, &root)?;
+            tokio::select! {
+                biased;
+                () = stopped.raised() => break continuous.record_last().await,
+                ended = continuous.run_while_leading(&candidate) => ended?,
+            }
         }
     }
     .await;
-    failure.map_or_else(|why| file::failed(&why), |()| End::Done)
-}
-
-fn recipient_of(args: &BackupArgs) -> Option<u64> {
-    args.encrypt_to.as_ref().map(|key| xxh3_64(key.trim().as_bytes()))
+    if let Err(why) = outcome {
+        return file::failed(&why);
+    }
+    interrupt::end_if_caught();
+    End::Done
 }
 
 /// The folder that gets the points.
@@ -244,6 +256,8 @@ impl<'a, E: Env> Continuous<'a, E> {
             }
             Err(error) => error.kind() == io::ErrorKind::NotFound,
         };
+        // After a signal all reads fail, which makes the files seem to be missing.
+        let is_lost = is_lost && interrupt::check().is_ok();
         if is_lost {
             warn(&"files of the backup are missing, so it begins anew");
         }
@@ -258,6 +272,28 @@ impl<'a, E: Env> Continuous<'a, E> {
             env.sleep(due.since(env.now()).min(PAUSE)).await;
             self.look_at_full_backup();
         }
+    }
+
+    /// Makes the point that follows a signal.
+    async fn record_last(&mut self) -> Result<(), String> {
+        let env = &self.following.env;
+        let began = env.now();
+        // A full backup could not finish any more.
+        self.retry_at = began + LAST_POINT_TIMEOUT;
+        let why = loop {
+            let left = (began + LAST_POINT_TIMEOUT).since(env.now());
+            match within(env, left, self.record()).await {
+                Some(Ok(())) if self.is_restorable => {
+                    print_line!("the last point is stored");
+                    return Ok(());
+                }
+                Some(Ok(())) => break "the full backup on which the last point builds is not complete".into(),
+                Some(Err(_)) if env.now() < began + LAST_POINT_RETRIES => env.sleep(PAUSE).await,
+                Some(Err(error)) => break error.to_string(),
+                None => break "the last point has timed out".into(),
+            }
+        };
+        Err(format!("the backup ends without the last writes: {why}"))
     }
 
     /// Makes one point.
@@ -316,7 +352,8 @@ impl<'a, E: Env> Continuous<'a, E> {
 
     fn begin_folder(&self, cluster: u64) -> io::Result<Folder> {
         let mut run = Run::next(&self.following.env, &self.following.storages, self.root)?;
-        run.follows = Some(Followed { cluster, recipient: recipient_of(&self.following.args) });
+        run.recipient = recipient_of(&self.following.args);
+        run.follows = Some(Followed { cluster, recipient: run.recipient });
         run.begin()?;
         Ok(Folder { path: run.folder(), cluster, stage: Stage::Begun(run) })
     }
