@@ -11,6 +11,7 @@ use serde_json::Value;
 
 use crate::{
     backup_series::{IN_S3, Series},
+    restored_versions::next_version,
     s3::server::{Fault, Server},
     support::{Folder, Node, asked, done, signal, single, within},
 };
@@ -101,6 +102,9 @@ fn a_mistake_and_a_disaster_are_undone_up_to_a_point() {
     second.says("the backup goes on after the point");
     done(&node, &["delete", "--prefix", "jobs/"]);
     assert!(node.writes("jobs/4", "later"));
+    // Only the points know of these versions, and the full backup does not.
+    assert_eq!(node.request("POST", "/backups", br#"{"command":"restore","generation":100}"#).status, 200);
+    let last_version = next_version(&node, "other");
     next_point(&series);
     assert_eq!((series.summary(), periods(&series).len()), ("1".into(), 1), "the second command makes no full backup");
 
@@ -120,6 +124,7 @@ fn a_mistake_and_a_disaster_are_undone_up_to_a_point() {
     assert!(s3.ctl(&third, &["restore", &root, "--at", "latest"], 1).contains("name one of these times"));
     assert!(restore(&["latest"], 0).contains("the setting max-snapshot-count is 7 now"));
     assert_eq!(rows(&node), expected);
+    assert!(next_version(&node, "other") > last_version);
     let exported = asked(&node, "/export?from=lease&bytes=1");
     assert!((800_000..997_000).contains(&exported["ttls"][0][1].as_u64().unwrap()), "the TTL has aged: {exported}");
 
@@ -230,6 +235,78 @@ fn a_lost_chain_begins_anew_and_a_refused_token_ends_the_command() {
     done(&node, &["user", "add", "root", "--role", "admin"]);
     continuous.says("matrixkv: the backup is refused");
     assert_eq!(continuous.child.wait().unwrap().code(), Some(1));
+}
+
+#[test]
+fn a_stopped_command_stores_the_last_writes_or_fails() {
+    let folder = Folder::new();
+    let s3 = Server::start();
+    let node = single(&folder, "");
+    let series = Series { s3: &s3, node: &node, root: IN_S3 };
+    let mut first = Continuous::start(&series, &[]);
+    first.says("the points can be restored");
+    // The next regular point is then five seconds away.
+    within("a second point", || points(&s3).len() > 1);
+    assert!(node.writes("last", "write"));
+    signal("-TERM", first.child.id());
+    first.child.wait().unwrap();
+    assert!(s3.ctl(&node, &["backup", IN_S3, "--verify", "--at", "latest"], 0).contains("has 1 keys"));
+
+    let known = points(&s3).len();
+    let mut second = Continuous::start(&series, &[]);
+    within("the second command makes points", || points(&s3).len() > known);
+    node.kill();
+    signal("-TERM", second.child.id());
+    assert_eq!(second.child.wait().unwrap().code(), Some(1));
+    second.says("the backup ends without the last writes");
+}
+
+#[test]
+fn latest_is_refused_if_a_later_point_cannot_be_read() {
+    let folder = Folder::new();
+    let s3 = Server::start();
+    let node = single(&folder, "");
+    let series = Series { s3: &s3, node: &node, root: IN_S3 };
+    let follow = || {
+        let mut continuous = Continuous::start(&series, &[]);
+        continuous.says("the backup is sound");
+        signal("-TERM", continuous.child.id());
+        continuous.child.wait().unwrap();
+    };
+    assert!(node.writes("yesterday", "1"));
+    follow();
+    // After another backup the command begins a new folder, as it does every day.
+    series.add(&["--keep", "9"]);
+    assert!(node.writes("today", "1"));
+    follow();
+    let newest = series.path(2).strip_prefix("s3://bucket/").unwrap().to_owned();
+    let spare = single(&folder, "");
+    let restore = |code| s3.ctl(&spare, &["restore", IN_S3, "--at", "latest"], code);
+
+    for unreadable in [format!("{newest}/points/"), format!("{newest}/"), format!("{newest}/begun.json")] {
+        s3.set_faults(move |request| {
+            let path = request.query.get("prefix").unwrap_or(&request.key);
+            if *path == unreadable { Fault::Refuse(403, "AccessDenied") } else { Fault::None }
+        });
+        assert!(restore(1).contains("the latest point is not known"));
+    }
+    s3.set_faults(|_| Fault::None);
+
+    let (first, _) = points(&s3).into_iter().find(|(key, _)| key.starts_with(&newest)).unwrap();
+    let removed = s3.bucket().objects.remove(&first).unwrap();
+    let refusal = restore(1);
+    let earlier = refusal.split_once("`--at ").and_then(|(_, rest)| rest.split_once('`')).expect(&refusal).0;
+    assert!(s3.ctl(&node, &["backup", IN_S3, "--verify", "--at", earlier], 0).contains("has 1 keys"));
+    s3.bucket().objects.insert(first, removed);
+    restore(0);
+    assert_eq!(rows(&spare), rows(&node));
+
+    // The times have whole seconds, so the first backup may not be known to be newer.
+    within("a later backup by hand is not passed over", || {
+        series.add(&["--keep", "999"]);
+        let output = s3.command(&node, &["backup", IN_S3, "--verify", "--at", "latest"]).output().unwrap();
+        !output.status.success() && String::from_utf8_lossy(&output.stderr).contains("is newer than the last point")
+    });
 }
 
 #[test]

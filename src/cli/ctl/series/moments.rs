@@ -20,7 +20,7 @@ use crate::{
     cli::ctl::{
         End,
         backup::{BackupArgs, open, report_soundness, shown},
-        dated::{Moment, date},
+        dated::{Moment, date, sequence_in},
         file,
         marks::Marking,
         storage::{Scratch, Storages, place},
@@ -40,6 +40,8 @@ pub(in crate::cli::ctl) struct Restorable {
     pub(super) catalog: Catalog,
     /// The stored bytes of the points in the last folder that has some.
     pub(super) last_bytes: u64,
+    /// The names of the folders that may have points which the catalog lacks.
+    unlisted: Vec<String>,
 }
 
 /// The cluster into which all keys are restored.
@@ -75,15 +77,22 @@ impl Restorable {
         let mut points = Vec::new();
         let mut roots = BTreeMap::new();
         let mut last_bytes = 0;
+        let is_known =
+            |name: &str| members.iter().any(|other| other.sequence == sequence_in(name) && other.sequence.is_some());
+        let unknown = members.iter().filter(|member| member.error.is_some() || member.has_points);
+        let mut unlisted = Vec::from_iter(unknown.map(|member| member.name.clone()).filter(|name| !is_known(name)));
         // A copy of a folder under another name has the same points again.
         for member in members[first..].iter().filter(|member| member.has_points && member.sequence.is_some()) {
             let folder = root.join(&member.name);
-            let entries = storages.entries(&folder.join(POINTS)).inspect_err(|error| warn(error)).unwrap_or_default();
+            let Ok(entries) = storages.entries(&folder.join(POINTS)).inspect_err(|error| warn(error)) else {
+                unlisted.push(member.name.clone());
+                continue;
+            };
             points.extend(entries.iter().filter_map(|entry| Point::named(&folder, &entry.name)));
             last_bytes = entries.iter().map(|entry| entry.bytes).sum();
             roots.extend(root_in(member, &members).map(|root| (folder, root)));
         }
-        Restorable { root: root.into(), catalog: Catalog::new(points, &roots), members, last_bytes }
+        Restorable { root: root.into(), catalog: Catalog::new(points, &roots), members, last_bytes, unlisted }
     }
 
     /// The points that give `moment`. An error names the nearest periods. `target` is the cluster of a whole restore.
@@ -91,6 +100,7 @@ impl Restorable {
         let root = shown(&self.root);
         let Some(latest) = self.catalog.latest(|_| true) else {
             return Err(match self.catalog.newest() {
+                _ if !self.unlisted.is_empty() => format!("the points in {} cannot be read", self.unlisted.join(", ")),
                 Some(_) => format!("no point under {root} can be restored, since none has a complete full backup"),
                 None => {
                     format!("{root} has no points; --at needs the folder or the URL that `backup --follow` was given")
@@ -99,19 +109,43 @@ impl Restorable {
         };
         match moment {
             Moment::At(time) => self.catalog.at(time).ok_or_else(|| self.refusal(time)),
-            Moment::Latest => self.wanted_by_latest(latest, target),
+            Moment::Latest => {
+                let chain = self.wanted_by_latest(latest, target)?;
+                self.demand_newest(&chain, target)?;
+                Ok(chain)
+            }
         }
+    }
+
+    /// Fails if the series has, or may have, a later state than `chain` gives. Those of an empty `target` do not count.
+    fn demand_newest(&self, chain: &Chain, target: Option<Target>) -> Result<(), String> {
+        let last = chain.last();
+        let passed_over = target.filter(|it| !it.may_have_keys && it.cluster != chain.cluster).map(|it| it.cluster);
+        let own = self.members.iter().filter(|member| passed_over.is_some() && member.cluster() == passed_over);
+        let own = BTreeSet::from_iter(own.map(|member| self.root.join(&member.name)));
+        let sequence = last.folder.file_name().and_then(|name| sequence_in(name.to_str()?));
+        let is_later = |name: &&String| sequence_in(name) >= sequence && !own.contains(&self.root.join(name));
+        let is_newer_backup = |member: &&Member| {
+            member.verified.is_some() && !member.has_points && member.time > last.time && is_later(&&member.name)
+        };
+        let why = if let Some(name) = self.unlisted.iter().find(is_later) {
+            format!("the latest point is not known, since the points in {name} cannot be read")
+        } else if let Some(newest) = self.catalog.after(last).filter(|point| !own.contains(&point.folder)).last() {
+            format!(
+                "the latest point, of {}, lacks a complete full backup or a point before it, or these cannot be read",
+                newest.date()
+            )
+        } else if let Some(member) = self.members.iter().rfind(is_newer_backup) {
+            format!("the backup in {} is newer than the last point, and is restored without --at", member.name)
+        } else {
+            return Ok(());
+        };
+        Err(format!("{why}. Try again, or accept an earlier state with `--at {}`", last.date()))
     }
 
     /// After a disaster the continuous backup goes on with the new cluster, which is empty or half restored. So the `latest`
     /// point of a series with several clusters may not be the one that is wanted.
     fn wanted_by_latest(&self, mut latest: Chain, target: Option<Target>) -> Result<Chain, String> {
-        if let Some((newest, None)) = self.catalog.newest() {
-            warn(&format!(
-                "the later points, up to {}, lack a complete full backup or a point before them",
-                newest.date()
-            ));
-        }
         let mut ends: BTreeMap<u64, Duration> =
             self.catalog.periods().iter().map(|period| (period.cluster, period.to)).collect();
         let own = target.filter(|target| target.cluster == latest.cluster);
@@ -139,10 +173,18 @@ impl Restorable {
     }
 
     fn refusal(&self, time: Duration) -> String {
+        let describe = |period: &Period| format!("from {} to {}", date(period.from), date(period.to));
+        if let meanings @ [_, _, ..] = &self.catalog.periods_around(time)[..] {
+            return format!(
+                "{} may mean several moments, since the clock of the backup was set back. The periods {} overlap; name a \
+                 time that only one of them has",
+                date(time),
+                Vec::from_iter(meanings.iter().map(describe)).join(" and ")
+            );
+        }
         let periods = self.catalog.periods();
         let before = periods.iter().filter(|period| period.to < time).max_by_key(|period| period.to);
         let after = periods.iter().filter(|period| period.from > time).min_by_key(|period| period.from);
-        let describe = |period: &Period| format!("from {} to {}", date(period.from), date(period.to));
         let nearest = Vec::from_iter(before.into_iter().chain(after).map(describe));
         let verb = if nearest.len() == 1 { "period is" } else { "periods are" };
         let hint = if after.is_none() { ". `--at latest` gives the last point" } else { "" };

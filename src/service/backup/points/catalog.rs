@@ -88,6 +88,8 @@ struct Restorable {
     /// The place of the point before it; `None` if it shares its cut with a full backup.
     before: Option<usize>,
     cluster: u64,
+    /// Whether the point that was made before it is missing, or cannot be restored.
+    follows_gap: bool,
 }
 
 /// The points from one that shares its cut with a full backup up to the one that is restored.
@@ -135,9 +137,10 @@ impl Catalog {
         for (place, point) in points.into_iter().enumerate() {
             let root = roots.get(&point.folder).filter(|root| root.cut == point.cut);
             let before = point.since.and_then(|cut| places.get(&cut));
+            let follows_gap = point.since.is_some() && before.is_none();
             let restorable = match (root, before) {
-                (Some(root), _) => Some(Restorable { before: None, cluster: root.cluster }),
-                (None, Some(&(before, cluster))) => Some(Restorable { before: Some(before), cluster }),
+                (Some(root), _) => Some(Restorable { before: None, cluster: root.cluster, follows_gap }),
+                (None, Some(&(before, cluster))) => Some(Restorable { before: Some(before), cluster, follows_gap }),
                 (None, None) => None,
             };
             match restorable {
@@ -159,16 +162,22 @@ impl Catalog {
         self.restorable().rev().any(|(_, restorable, _)| restorable == point)
     }
 
+    /// The points that were made after `point`, whether or not they can be restored.
+    pub fn after(&self, point: &Point) -> impl Iterator<Item = &Point> {
+        self.points.iter().map(|(other, _)| other).skip_while(move |other| *other != point).skip(1)
+    }
+
     fn restorable(&self) -> impl DoubleEndedIterator<Item = (usize, &Point, u64)> {
         let all = self.points.iter().enumerate();
         all.filter_map(|(place, (point, restorable))| Some((place, point, restorable.as_ref()?.cluster)))
     }
 
-    /// In the order in which they were recorded. A clock that was set back begins a new period.
+    /// In the order in which they were recorded. A clock that was set back begins a new period, and so does a missing point.
     pub fn periods(&self) -> Vec<Period> {
         let mut periods: Vec<Period> = Vec::new();
-        for (_, &Point { time, .. }, cluster) in self.restorable() {
-            match periods.last_mut() {
+        for (place, &Point { time, .. }, cluster) in self.restorable() {
+            let follows_gap = self.points[place].1.is_some_and(|restorable| restorable.follows_gap);
+            match periods.last_mut().filter(|_| !follows_gap) {
                 Some(last) if last.cluster == cluster && (last.to..=last.to + GAP_MAX).contains(&time) => {
                     last.to = time;
                     last.points += 1;
@@ -184,11 +193,28 @@ impl Catalog {
         self.restorable().rfind(|(.., cluster)| is_wanted(*cluster)).map(|(place, ..)| self.chain(place))
     }
 
-    /// The chain of the last point up to `time`; `None` if that time is in no period.
+    /// The periods in which the clock may have shown `time`. There are several if it was set back.
+    pub fn periods_around(&self, time: Duration) -> Vec<Period> {
+        let periods = self.periods();
+        let has_time = |(index, period): &(usize, &Period)| {
+            // The clock ran on between the last point of a period and its step.
+            let is_set_back = periods.get(index + 1).is_some_and(|next| next.from < period.to);
+            let end = if is_set_back { period.to + GAP_MAX } else { period.to };
+            (period.from..=end).contains(&time)
+        };
+        periods.iter().enumerate().filter(has_time).map(|(_, period)| *period).collect()
+    }
+
+    /// The chain of the last point up to `time`; `None` unless exactly one period has that time.
     pub fn at(&self, time: Duration) -> Option<Chain> {
-        let period = self.periods().into_iter().find(|period| (period.from..=period.to).contains(&time))?;
-        let earlier = self.restorable().filter(|(_, point, cluster)| point.time <= time && *cluster == period.cluster);
-        earlier.max_by_key(|(_, point, _)| point.time).map(|(place, ..)| self.chain(place))
+        let [period] = self.periods_around(time)[..] else { return None };
+        if time > period.to {
+            return None;
+        }
+        // Points of other periods may be nearer to `time`, and yet show another moment.
+        let skipped = self.periods().iter().take_while(|other| **other != period).map(|other| other.points).sum();
+        let own = self.restorable().skip(skipped).take(period.points);
+        own.take_while(|(_, point, _)| point.time <= time).last().map(|(place, ..)| self.chain(place))
     }
 
     fn chain(&self, last: usize) -> Chain {
@@ -249,5 +275,22 @@ mod tests {
         let last = |time| cuts(catalog.at(Duration::from_secs(time))).pop().unwrap_or(0);
         assert_eq!([9, 10, 14, 15, 16, 89, 94, 95, 99].map(last), [0, 1, 1, 2, 0, 0, 3, 4, 0]);
         assert_eq!(Vec::from_iter(catalog.periods().iter().map(|period| period.points)), [2, 2]);
+    }
+
+    #[test]
+    fn a_time_that_the_clock_has_shown_twice_gives_no_point() {
+        let times = [100, 120, 140, 112, 132, 152, 172];
+        let points = Vec::from_iter((1..).zip(times).map(|(cut, time)| ("a", cut, time, cut, cut - 1)));
+        let catalog = catalog(&points, &[("a", 1)]);
+        let last = |time| cuts(catalog.at(Duration::from_secs(time))).pop().unwrap_or(0);
+        assert_eq!([111, 112, 133, 140, 153, 171, 172].map(last), [1, 0, 0, 0, 0, 6, 7]);
+    }
+
+    #[test]
+    fn a_missing_point_ends_a_period() {
+        let points = [("a", 1, 10, 1, 0), ("b", 3, 20, 3, 2), ("b", 4, 25, 4, 3)];
+        let catalog = catalog(&points, &[("a", 1), ("b", 3)]);
+        let last = |time| cuts(catalog.at(Duration::from_secs(time))).pop().unwrap_or(0);
+        assert_eq!([10, 17, 22].map(last), [1, 0, 3]);
     }
 }
