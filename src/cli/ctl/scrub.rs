@@ -60,19 +60,23 @@ async fn run<E: Env>(env: &E, client: &Client<E>, delete_lost: bool) -> Result<V
 async fn compare_laggards<E: Env>(env: &E, client: &Client<E>, mut verified: Verified) -> Result<Verified, End> {
     let until = env.now() + LAG_TIMEOUT;
     while let Some(earlier) = verified.replicas.as_ref().filter(|found| !found.undecided.is_empty()) {
-        if env.now() >= until {
+        if env.now() >= until || !has_all_stores(&verified) {
             break;
         }
         env.sleep(POLL_EVERY).await;
         let mut again = ask(client, None).await?;
-        // A shard seems equal if the store of its laggard does not answer.
-        let has_all = again.stores.iter().all(|store| store.state == ScrubState::Done);
+        // An older node calls a shard equal if the store of its laggard does not answer.
+        let has_all = has_all_stores(&again);
         if let Some(later) = again.replicas.as_mut().filter(|_| has_all) {
             add_earlier(later, earlier);
             verified = again;
         }
     }
     Ok(verified)
+}
+
+fn has_all_stores(verified: &Verified) -> bool {
+    verified.stores.iter().all(|store| store.state == ScrubState::Done)
 }
 
 /// Gives the shards that `later` leaves undecided, or finds equal, the result that they had before.
@@ -134,7 +138,11 @@ fn report(verified: &Verified) -> End {
         different
             .iter()
             .for_each(|shard| print_line!("the replicas of shard {shard} differ; this is a bug, please report it"));
-        undecided.iter().for_each(|shard| print_line!("a replica of shard {shard} lags too far for a comparison"));
+        for shard in undecided {
+            print_line!(
+                "a replica of shard {shard} was not compared: it lags too far, has no data, or does not answer"
+            );
+        }
     }
     if is_sound { End::Done } else { End::NotDone }
 }

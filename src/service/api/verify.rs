@@ -76,6 +76,6 @@ pub struct Compared {
     pub equal: usize,
     /// Shards with replicas that differ after the same entry.
     pub different: Vec<u64>,
-    /// Shards with a replica that lags too far for a comparison.
+    /// Shards with a replica that was not compared, because it lags too far, has no data, or its store does not answer.
     pub undecided: Vec<u64>,
 }

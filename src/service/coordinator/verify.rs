@@ -6,13 +6,13 @@ use std::{
     time::Duration,
 };
 
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::{BoxFuture, join, join_all};
 
 use crate::{
     buggify::buggify,
     env::{Channel, Env},
     router::Router,
-    types::{ClusterVersion, ShardId, StoreId},
+    types::{ClusterVersion, Shard, ShardId, StoreId},
     wire::{DiskReply, DiskReport, DiskRequest, Leaderless, ReplicaHashes, Request, Response, StoreInfo},
 };
 
@@ -30,13 +30,16 @@ const COMPARISON_PAUSE: Duration = Duration::from_millis(100);
 /// The result of a comparison of all replicas.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Comparison {
-    /// Shards in which each replica has the state of another one.
+    /// Shards whose voters have all sent their hashes, and whose replicas have the same state.
     pub equal: BTreeSet<ShardId>,
     /// Shards with two replicas that differ at the same index.
     pub different: BTreeSet<ShardId>,
-    /// Shards with a replica that has no index in common with any other.
+    /// Shards with a voter that has sent no hashes, or with replicas that have no index in common with the others.
     pub undecided: BTreeSet<ShardId>,
 }
+
+/// The stores of each shard's voters.
+type Voters = BTreeMap<ShardId, BTreeSet<StoreId>>;
 
 /// The hashes of all looks at the shards that are still undecided, by index and store.
 type Hashes = BTreeMap<ShardId, BTreeMap<u64, BTreeMap<StoreId, u64>>>;
@@ -66,23 +69,43 @@ impl<E: Env> Verifier<E> {
 
     /// Sends `request` to each store in use, unless some nodes do not know it.
     async fn ask(&self, request: DiskRequest) -> Vec<(StoreInfo, Option<DiskReply>)> {
+        let reply = |(info, response)| match response {
+            Some(Response::Disk(reply)) => (info, Some(reply)),
+            _ => (info, None),
+        };
+        self.call_stores(Request::Disk(request)).await.into_iter().map(reply).collect()
+    }
+
+    async fn call_stores(&self, request: Request) -> Vec<(StoreInfo, Option<Response>)> {
         let mut stores: Vec<StoreInfo> = self.router.address_book().stores.values().cloned().collect();
         stores.retain(|info| !info.state.is_gone() && self.router.knows(ClusterVersion::REPAIRS));
         // A node that came back with an empty folder is a new store at the old address.
         let last: BTreeMap<_, _> = stores.into_iter().map(|info| (info.client_address.clone(), info)).collect();
         let answers = last.into_values().map(async |info| {
-            let request = Request::Disk(request.clone());
-            match self
-                .router
-                .rpc()
-                .call(Channel::Client, &info.client_address, request, self.router.rpc().patience(PEER_TIMEOUT))
-                .await
-            {
-                Ok(Response::Disk(reply)) => (info, Some(reply)),
-                _ => (info, None),
-            }
+            let rpc = self.router.rpc();
+            let call = rpc.call(Channel::Client, &info.client_address, request.clone(), rpc.patience(PEER_TIMEOUT));
+            let response = call.await.ok();
+            (info, response)
         });
         join_all(answers).await
+    }
+
+    /// The voters on stores in use, as the shards' own replicas name them. This node's routes may be out of date.
+    async fn voters(&self) -> Voters {
+        let mut shards: Vec<Shard> = Vec::new();
+        for (_, response) in self.call_stores(Request::Checkup).await {
+            if let Some(Response::Checkup(checkup)) = response
+                && let Some(store) = checkup.store
+            {
+                shards.extend(store.led.into_iter().map(|heartbeat| heartbeat.route.shard).chain(store.leaderless));
+            }
+        }
+        // The newest descriptor of a shard comes last, and so replaces the others in the map.
+        shards.sort_by_key(|shard| (shard.epoch.version, shard.epoch.conf_ver));
+        let address_book = self.router.address_book();
+        let is_in_use = |store: &StoreId| !address_book.stores.get(store).is_some_and(|info| info.state.is_gone());
+        let stores = |shard: &Shard| shard.voters().map(|peer| peer.store).filter(is_in_use).collect();
+        shards.iter().map(|shard| (shard.id, stores(shard))).collect()
     }
 
     /// The reports with which the stores answer `request`; `None` for a store that does not.
@@ -127,7 +150,7 @@ impl<E: Env> Verifier<E> {
         }
     }
 
-    /// Compares the replicas of the stores that answer.
+    /// Compares the replicas of all shards of which a store reports one.
     pub fn compare(&self) -> BoxFuture<'_, Comparison> {
         Box::pin(async move {
             let mut comparison = Comparison::default();
@@ -135,13 +158,16 @@ impl<E: Env> Verifier<E> {
             let until = self.router.env().now() + COMPARISON_TIME;
             loop {
                 let mut look = Vec::new();
-                for (store, reply) in self.ask(DiskRequest::Hashes).await {
+                let (replies, voters) = join(self.ask(DiskRequest::Hashes), self.voters()).await;
+                // Another look helps only replicas that lag, and would wait for a silent store again.
+                let is_last = replies.iter().any(|(_, reply)| reply.is_none());
+                for (store, reply) in replies {
                     if let Some(DiskReply::Hashes(replicas)) = reply {
                         look.extend(replicas.into_iter().map(|replica| (store.id, replica)));
                     }
                 }
-                comparison.add(look, &mut earlier);
-                if comparison.undecided.is_empty() || self.router.env().now() >= until {
+                comparison.add(look, &voters, &mut earlier);
+                if comparison.undecided.is_empty() || is_last || self.router.env().now() >= until {
                     return comparison;
                 }
                 self.router.env().sleep(COMPARISON_PAUSE).await;
@@ -152,11 +178,11 @@ impl<E: Env> Verifier<E> {
 
 impl Comparison {
     /// Adds one look at all replicas, which is compared with the `earlier` ones too.
-    fn add(&mut self, look: Vec<(StoreId, ReplicaHashes)>, earlier: &mut Hashes) {
-        let mut stores_by_shard: BTreeMap<ShardId, Vec<StoreId>> = BTreeMap::new();
+    fn add(&mut self, look: Vec<(StoreId, ReplicaHashes)>, voters: &Voters, earlier: &mut Hashes) {
+        let mut stores_by_shard: BTreeMap<ShardId, BTreeSet<StoreId>> = BTreeMap::new();
         for (store, ReplicaHashes { shard, hashes }) in look {
             if !hashes.is_empty() {
-                stores_by_shard.entry(shard).or_default().push(store);
+                stores_by_shard.entry(shard).or_default().insert(store);
             }
             for (index, hash) in hashes {
                 earlier.entry(shard).or_default().entry(index).or_default().insert(store, hash);
@@ -165,13 +191,13 @@ impl Comparison {
         self.undecided.clear();
         for (shard, stores) in stores_by_shard {
             let shared = || earlier[&shard].values().filter(|by_store| by_store.len() > 1);
-            let is_compared = |store: &StoreId| shared().any(|by_store| by_store.contains_key(store));
+            let has_all_voters = voters.get(&shard).is_some_and(|voters| voters.is_subset(&stores));
             if shared().any(|by_store| by_store.values().min() != by_store.values().max()) {
                 self.equal.remove(&shard);
                 self.different.insert(shard);
             } else if self.different.contains(&shard) || self.equal.contains(&shard) {
                 continue;
-            } else if stores.len() == 1 || stores.iter().all(is_compared) {
+            } else if has_all_voters && are_connected(&stores, &earlier[&shard]) {
                 self.equal.insert(shard);
             } else {
                 self.undecided.insert(shard);
@@ -181,6 +207,19 @@ impl Comparison {
     }
 }
 
+/// Whether shared indexes link each of `stores` to all the others. Two pairs that agree among themselves may still differ.
+fn are_connected(stores: &BTreeSet<StoreId>, by_index: &BTreeMap<u64, BTreeMap<StoreId, u64>>) -> bool {
+    let mut linked: BTreeSet<StoreId> = stores.first().copied().into_iter().collect();
+    for _ in stores {
+        for by_store in by_index.values() {
+            if by_store.keys().any(|store| linked.contains(store)) {
+                linked.extend(by_store.keys());
+            }
+        }
+    }
+    stores.is_subset(&linked)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -188,13 +227,15 @@ mod tests {
     /// Each replica is a shard, a store, and its indexes with their hashes.
     type Look<'a> = &'a [(u64, u64, &'a [(u64, u64)])];
 
+    /// The voters are the stores 1 and 2.
     fn compare(looks: &[Look]) -> Comparison {
+        let voters = Voters::from([1, 2, 3].map(|shard| (ShardId(shard), [StoreId(1), StoreId(2)].into())));
         let (mut found, mut earlier) = (Comparison::default(), Hashes::new());
         for look in looks {
             let replicas = look.iter().map(|(shard, store, hashes)| {
                 (StoreId(*store), ReplicaHashes { shard: ShardId(*shard), hashes: hashes.to_vec() })
             });
-            found.add(replicas.collect(), &mut earlier);
+            found.add(replicas.collect(), &voters, &mut earlier);
         }
         found
     }
@@ -217,6 +258,16 @@ mod tests {
             (3, 3, &[(7, 1)]),
         ];
         assert_eq!(compare(&[look]), one_of_each());
+    }
+
+    #[test]
+    fn replicas_that_were_not_compared_are_not_equal() {
+        let silent_voter: Look = &[(1, 1, &[(33, 5)])];
+        let voter_without_data: Look = &[(1, 1, &[(33, 5)]), (1, 2, &[])];
+        let two_pairs: Look = &[(1, 1, &[(33, 5)]), (1, 2, &[(33, 5)]), (1, 3, &[(7, 1)]), (1, 4, &[(7, 1)])];
+        for look in [silent_voter, voter_without_data, two_pairs] {
+            assert_eq!(compare(&[look]), Comparison { undecided: [ShardId(1)].into(), ..Comparison::default() });
+        }
     }
 
     #[test]
