@@ -8,11 +8,13 @@ use std::{
     process::{Command, Stdio},
 };
 
+use serde_json::json;
+
 use crate::{
     damage,
     members::{moved, three, voters},
     stores::{cluster, keep_replicas_in_place, leader, shard_at, state, store_of, voters as voting_stores},
-    support::{Folder, Node, Plan, asked, ctl, done, next_host, single, within},
+    support::{Folder, Line, Node, Plan, asked, ctl, done, next_host, signal, single, within},
 };
 
 const PAGE: &str = include_str!("../../docs/disasters.md");
@@ -108,6 +110,16 @@ fn data_are_damaged() {
     run(&node, verify, "");
     damage::damage_value(&node, 0);
     assert!(run(&node, delete_lost, "").contains(&damage::key(0)) && node.has_nothing_at(&damage::key(0)));
+}
+
+#[test]
+fn verify_does_not_call_a_replica_equal_that_it_cannot_reach() {
+    let folder = Folder::new();
+    let mut nodes = cluster(&folder, 3, 3);
+    within("all replicas are compared", || ctl(&nodes[0], &["verify"]).0 == 0);
+    nodes.pop().unwrap().kill();
+    let (code, output, _) = ctl(&nodes[0], &["verify"]);
+    assert!(code == 1 && output.contains("of 0 shards are equal") && output.contains("was not compared"), "{output}");
 }
 
 #[test]
@@ -209,6 +221,55 @@ fn shards_have_lost_their_majority() {
         all.iter().all(|shard| voting_stores(shard).len() == 3 && voting_stores(shard).contains(&store_of(&returned)))
     });
     assert!(returned.reads("new", "1"));
+}
+
+/// A transaction has locked `z`, and has sent its commit to the shard of `a`, whose only store dies.
+#[test]
+fn a_recovery_names_the_keys_of_healthy_shards_that_may_lose_a_write() {
+    let folder = Folder::new();
+    let mut nodes = cluster(&folder, 2, 1);
+    let (lost, healthy) = (nodes.pop().unwrap(), nodes.pop().unwrap());
+    keep_replicas_in_place(&healthy);
+    done(&healthy, &["config", "set", "replica-schedule-limit", "0"]);
+    done(&healthy, &["split", "m"]);
+    for (start, new, old) in [("", &lost, &healthy), ("m", &healthy, &lost)] {
+        within("the shard has only this store", || {
+            let shard = shard_at(&healthy, start);
+            let stores = voting_stores(&shard);
+            let (verb, node) = match stores.contains(&store_of(new)) {
+                true if stores.len() == 1 => return true,
+                true => ("remove-replica", old),
+                false => ("add-replica", new),
+            };
+            ctl(&healthy, &[verb, &crate::stores::id(&shard).to_string(), &node.plan.host]);
+            false
+        });
+    }
+    assert_eq!(healthy.request("PUT", "/kv/unrelated?ttl=1h", b"old").status, 200);
+
+    let set = |key| json!({ "op": "set", "key": key, "value": "new" });
+    let body = json!({ "then": [set("a"), set("z")] }).to_string();
+    let request = format!("POST /txn HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+    let mut client = None;
+    // The node sends no commit if it has noticed the pause by then, and releases `z`.
+    within("the commit is sent to the paused store", || {
+        signal("-CONT", lost.pid());
+        within("both shards serve", || healthy.writes("z", "old") && healthy.writes("a", "old"));
+        signal("-STOP", lost.pid());
+        client.insert(Line::open(&healthy.plan.address())).send(request.as_bytes());
+        asked(&healthy, &format!("/recovery?lost={}", lost.plan.host))["locked-keys"] == json!(["z"])
+    });
+    let name = lost.kill().host;
+
+    let names_z = |output: &str, verb: &str| {
+        let heading = format!("1 keys of shards with a majority {verb} an acknowledged write");
+        output.lines().skip_while(|line| !line.starts_with(&heading)).nth(1) == Some("  z")
+    };
+    let preview = ctl(&healthy, &["recover", &name]).1;
+    assert!(names_z(&preview, "may lose") && preview.contains("Idempotency-Key"), "{preview}");
+    let result = done(&healthy, &["recover", &name, "--yes"]);
+    assert!(names_z(&result, "may have lost"), "{result}");
+    within("the key is released with its old value", || healthy.reads("z", "old"));
 }
 
 /// As on the page; two of three members of Prophet are lost with the shard's replicas.

@@ -8,7 +8,7 @@ use super::{code, files};
 const RAW_ACCESS: [&str; 5] = ["Table::Data", "Head::scan(", "Head::scan_in(", "Head::read(", "Row::decode("];
 
 /// The files that may have such code. None of them but the guard answers a read.
-const UNGUARDED: [&str; 29] = [
+const UNGUARDED: [&str; 30] = [
     "shard/guard.rs",
     // They apply commands.
     "shard/damage.rs",
@@ -26,7 +26,8 @@ const UNGUARDED: [&str; 29] = [
     "store/snapshot/install.rs",
     "store/snapshot/receive.rs",
     "store/snapshot/chunk.rs",
-    // They look for TTLs, and prefetch.
+    // They look for locks and TTLs, and prefetch.
+    "store/stored_locks.rs",
     "store/ttl/mod.rs",
     "store/readers/prefetch.rs",
     // They find and repair damage. A copy goes to another store, and is taken by its hash.

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::Leaderless;
+use super::{Leaderless, LockOwner};
 use crate::types::{ShardId, StoreId};
 
 /// A request to a store's node. Since [`crate::types::ClusterVersion::REPAIRS`].
@@ -30,6 +30,11 @@ pub enum DiskRequest {
     Hashes,
     /// The rows that the store has kept of former replicas. Since [`crate::types::ClusterVersion::REMNANTS`].
     Remnants,
+    /// A page of the write locks in the store's replicas. Since [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
+    Locks {
+        /// The first key of the page.
+        from: Bytes,
+    },
 }
 
 /// The answer to a [`DiskRequest`].
@@ -52,6 +57,17 @@ pub enum DiskReply {
     Hashes(Vec<ReplicaHashes>),
     /// The first [`Leaderless::MAX`] remnants, by their keys.
     Remnants(Vec<Leaderless>),
+    /// The answer to [`DiskRequest::Locks`].
+    Locks(LockPage),
+}
+
+/// Keys that transactions have locked for a write.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LockPage {
+    /// Each key with its transaction, ascending.
+    pub locks: Vec<(Bytes, LockOwner)>,
+    /// The first key of the next page; `None` after the last one.
+    pub next: Option<Bytes>,
 }
 
 /// Hashes of a replica's state, which are equal on all replicas of its shard at the same index.

@@ -49,7 +49,7 @@ pub use condition::{Condition, SlowCause, SlowStore};
 pub use confirm::{ConfirmStep, Confirmation};
 pub use cut::{ChangedKeys, CutId, CutPage, CutReply, CutRow, CutStep, PieceRevision};
 pub use data::{Answer, DataReply, DataRequest, Exported, HeldView, Op, ScanDetail};
-pub use disk::{DiskReply, DiskReport, DiskRequest, Fate, Fullness, ReplicaHashes, Verification};
+pub use disk::{DiskReply, DiskReport, DiskRequest, Fate, Fullness, LockPage, ReplicaHashes, Verification};
 pub use edit::{Edit, number};
 pub use forward::{Forward, Forwarded};
 #[doc(hidden)]

@@ -23,6 +23,7 @@ use crate::{
     client::http::Answer,
     env::Env,
     etcd_layer::rows::RESERVED,
+    text::printable,
     types::KeyRange,
 };
 
@@ -32,7 +33,7 @@ const FINAL_PATIENCE: Duration = Duration::from_secs(5);
 /// The shards, by what they have without the lost stores.
 #[derive(Debug, Default, PartialEq)]
 struct Toll {
-    /// A majority: nothing is lost.
+    /// The number of those with a majority.
     replicated: usize,
     /// The keys of those with some replica.
     outvoted: Vec<String>,
@@ -80,7 +81,7 @@ impl Toll {
     }
 
     fn print_line(&self) {
-        print_line!("{} shards keep a majority and lose nothing", self.replicated);
+        print_line!("{} shards keep a majority", self.replicated);
         print_line!(
             "{} shards go on with the data of one replica, which may lack their last writes",
             self.outvoted.len()
@@ -97,6 +98,10 @@ impl Toll {
         // A key that is only read counts too: the shard of a transaction's first key has the record of its commit.
         print_line!("these transactions may be torn, so that only some of their writes remain, also on other keys:");
         self.recovered.iter().for_each(|keys| print_line!("  those that read or wrote a key {}", span(keys)));
+        print_line!(
+            "an Idempotency-Key is lost with the first key that its request writes, so a retry may be applied twice, also \
+             to other keys"
+        );
         if self.reaches_etcd_rows() {
             print_line!("if etcd's API is in use, its keyspaces may be torn and their revisions go back:");
             print_line!("  `ctl etcd list` shows them, and `ctl restore DIR --keyspace NAME --overwrite` replaces one");
@@ -145,9 +150,9 @@ impl<E: Env> Asker<'_, E> {
         let gone: BTreeSet<_> = gone.chain(lost.iter().map(|store| store.id)).collect();
         // A node of an older build gives no preview, and takes no stores.
         let to_prophet = Lost { lost: names, stores: preview.is_some().then(|| gone.iter().copied().collect()) };
-        let printed = match preview {
+        let printed = match &preview {
             Some(preview) => {
-                print_preview(&preview);
+                print_preview(preview);
                 Ok(())
             }
             None => self.print_last_known(&stores, &gone, &to_prophet.lost).await,
@@ -167,7 +172,12 @@ impl<E: Env> Asker<'_, E> {
         if let Err(why) = self.give_up(&lost, to_prophet).await {
             return refused(&why);
         }
-        self.wait_for(Goal::Served).await
+        let end = self.wait_for(Goal::Served).await;
+        // The recovery releases these locks, so no later command can list the keys.
+        if let Some(preview) = &preview {
+            print_locked_keys(preview, "may have lost");
+        }
+        end
     }
 
     /// The result of giving up `wanted`, by all nodes that are left. `None` in a cluster with older builds.
@@ -285,6 +295,7 @@ fn print_preview(preview: &Recovery) {
     preview.silent.iter().for_each(|store| print_silent(&store.name));
     let toll = Toll::of_preview(preview);
     toll.print_line();
+    print_locked_keys(preview, "may lose");
     print_files_aside(preview, &toll);
     for shard in unsettled(preview) {
         print_line!("the keys {} fare better if a replica catches up first", span(&keys_of(&shard.range)));
@@ -296,6 +307,24 @@ fn print_preview(preview: &Recovery) {
         if preview.users == 0 {
             print_line!("they know no users, so no request will need a token");
         }
+    }
+}
+
+/// Names the keys of healthy shards whose transactions have their commit record in a recovered shard.
+fn print_locked_keys(preview: &Recovery, verb: &str) {
+    if !preview.locked_keys.is_empty() {
+        print_line!(
+            "{} keys of shards with a majority {verb} an acknowledged write, since their transactions committed in a lost \
+             shard:",
+            preview.locked_keys.len()
+        );
+        preview.locked_keys.iter().for_each(|key| print_line!("  {}", printable(key)));
+    }
+    if !preview.locked_keys_complete && preview.shards.iter().any(|shard| shard.fate != Fate::Kept) {
+        print_line!(
+            "not all locks could be read, so keys that are not listed {verb} an acknowledged write, also in shards with a \
+             majority"
+        );
     }
 }
 

@@ -39,6 +39,7 @@ mod requests;
 mod scrub;
 mod snapshot;
 mod status;
+mod stored_locks;
 mod ticket;
 mod tokens;
 mod ttl;
@@ -58,6 +59,7 @@ pub use keyspace::remnants::stored_remnants;
 pub use readers::job::{Lane, ReadJob, ReadResult};
 pub use requests::scans::ScanResult;
 pub use scrub::{Scrub, Scrubbed, StoredReplica, arriving_ranges, stored_replicas};
+pub use stored_locks::stored_locks;
 pub use ticket::Ticket;
 
 use self::{

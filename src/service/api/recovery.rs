@@ -21,6 +21,13 @@ pub struct Recovery {
     pub files_aside: Vec<NamedStore>,
     /// All keys, ascending.
     pub shards: Vec<Outlook>,
+    /// The keys of shards with a majority that may lose an acknowledged write: each is locked by a transaction whose commit
+    /// is recorded in a shard without a majority. Ascending, with the escapes of an export.
+    #[serde(default)]
+    pub locked_keys: Vec<String>,
+    /// False if `locked-keys` may lack some keys, because a store was not searched to its end, or runs an older build.
+    #[serde(default)]
+    pub locked_keys_complete: bool,
     /// Whether most members of Prophet are left.
     pub prophet_keeps_majority: bool,
     /// The number of users that the nodes know.
@@ -62,7 +69,7 @@ pub struct Outlook {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Fate {
-    /// It keeps a majority, and loses nothing.
+    /// It keeps a majority. Only its `locked-keys` may lose a write.
     Kept,
     /// It goes on with the data of one replica.
     OneReplica,

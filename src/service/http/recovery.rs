@@ -9,6 +9,7 @@ use super::{
     answers::{json, plain_error, refused},
     error::ApiError,
     parse,
+    rows::escape,
 };
 use crate::{
     api::{
@@ -24,7 +25,7 @@ use crate::{
 
 impl From<Preview> for Recovery {
     fn from(
-        Preview { left, silent, running, files_aside, shards, unsettled, keeps_prophet, users }: Preview,
+        Preview { left, silent, running, files_aside, shards, unsettled, locked, keeps_prophet, users }: Preview,
     ) -> Recovery {
         let stores = |all: Vec<StoreInfo>| {
             all.into_iter().map(|store| NamedStore { store_id: store.id.0, name: store.name }).collect()
@@ -41,6 +42,8 @@ impl From<Preview> for Recovery {
             running: stores(running),
             files_aside: stores(files_aside),
             shards: shards.collect(),
+            locked_keys: locked.keys.iter().map(|key| escape(key)).collect(),
+            locked_keys_complete: locked.is_complete,
             prophet_keeps_majority: keeps_prophet,
             users,
             error: String::new(),

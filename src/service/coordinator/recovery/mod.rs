@@ -1,6 +1,7 @@
 //! Recovery after nodes were lost for good: a preview of its result, and the recovery of Prophet's own group.
 
 mod census;
+mod locks;
 mod poll;
 mod preview;
 
@@ -46,7 +47,9 @@ impl<E: Env> RecoveryCoordinator<E> {
             });
             let Some(mut census) = poll::census(&self.router).await? else { return Ok(None) };
             let led = poll::ask_stores(&self.router, &mut census).await;
-            Ok(Some(Preview::new(&census, led, lost)))
+            let mut preview = Preview::new(&census, led, lost);
+            preview.locked = locks::find(&self.router, census.knowledge.version, &preview).await;
+            Ok(Some(preview))
         })
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::census::Census;
+use super::{census::Census, locks::LockedKeys};
 use crate::{
     api::recovery::Fate,
     planted,
@@ -25,6 +25,8 @@ pub struct Preview {
     pub shards: Vec<(KeyRange, Option<ShardId>, Fate)>,
     /// The keys among them whose fate may get better, because a replica that lacks their rows may catch up. Ascending.
     pub unsettled: Vec<KeyRange>,
+    /// The keys of shards with a majority that may lose an acknowledged write.
+    pub locked: LockedKeys,
     /// Whether most members of Prophet are left.
     pub keeps_prophet: bool,
     /// The number of users.
@@ -64,7 +66,14 @@ impl Preview {
         let unsettled = shards.iter().filter(|shard| !shard.is_final).map(|shard| shard.range.clone()).collect();
         let shards = shards.into_iter().map(|shard| (shard.range, shard.id, shard.fate)).collect();
         let users = census.knowledge.policy.as_ref().map_or(0, |policy| policy.users.len());
-        Preview { left, silent, running, files_aside, shards, unsettled, keeps_prophet, users }
+        let locked = LockedKeys::default();
+        Preview { left, silent, running, files_aside, shards, unsettled, locked, keeps_prophet, users }
+    }
+
+    /// Whether the shard of `key` keeps its majority.
+    pub(super) fn keeps(&self, key: &[u8]) -> bool {
+        let after = self.shards.partition_point(|(range, ..)| *range.start <= *key);
+        self.shards[..after].last().is_some_and(|(.., fate)| *fate == Fate::Kept)
     }
 }
 

@@ -41,6 +41,7 @@ impl<E: Env> DiskRequests<E> {
                 return self.clone().send_copy(ticket, shard, key, hash, start);
             }
             DiskRequest::Remnants => return self.clone().send_remnants(ticket),
+            DiskRequest::Locks { from } => return self.clone().send_locks(ticket, from),
             DiskRequest::Verify => {
                 let mut report = state.report();
                 report.verification = Some(Verification::default());
@@ -83,6 +84,14 @@ impl<E: Env> DiskRequests<E> {
             let engine = self.context.engine.clone();
             let remnants = self.context.env.disk().offload_read(move || store::stored_remnants(&engine.view())).await;
             self.answer(ticket, remnants.map_or_else(|_| undecided(), DiskReply::Remnants));
+        });
+    }
+
+    fn send_locks(self, ticket: u64, from: Bytes) {
+        self.context.env.clone().spawn("send the locks", async move {
+            let engine = self.context.engine.clone();
+            let page = self.context.env.disk().offload_read(move || store::stored_locks(&engine.view(), &from)).await;
+            self.answer(ticket, page.map_or_else(|_| undecided(), DiskReply::Locks));
         });
     }
 

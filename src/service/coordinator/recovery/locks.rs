@@ -1,0 +1,73 @@
+//! Finds the keys of healthy shards that may lose an acknowledged write in a recovery.
+//!
+//! A transaction is acknowledged when its primary lock has the commit, and its other keys are written later. If the shard
+//! of the primary lock loses that record, the keys that are still locked are released with their old values.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+
+use super::Preview;
+use crate::{
+    api::recovery::Fate,
+    env::{Channel, Env},
+    router::Router,
+    types::{ClusterVersion, Instant},
+    wire::{DiskReply, DiskRequest, LockPage, Request, Response, StoreInfo},
+};
+
+/// The time for all pages of all stores. The preview must answer before `ctl` gives up on its request.
+const TIMEOUT: Duration = Duration::from_secs(2);
+/// No further page is requested from a store that has reported this many keys.
+const KEYS_MAX: usize = 10_000;
+
+/// The locked keys of healthy shards whose primary lock is in a shard that has lost its majority.
+#[derive(Debug, Default)]
+pub struct LockedKeys {
+    /// The keys that were found.
+    pub keys: BTreeSet<Bytes>,
+    /// False if there may be further keys.
+    pub is_complete: bool,
+}
+
+/// Searches all stores that `preview` lists as left. `version` is that of the cluster.
+pub(super) async fn find<E: Env>(router: &Router<E>, version: ClusterVersion, preview: &Preview) -> LockedKeys {
+    let kept = preview.shards.iter().filter(|(.., fate)| *fate == Fate::Kept).count();
+    if kept == 0 || kept == preview.shards.len() {
+        return LockedKeys { keys: BTreeSet::new(), is_complete: true };
+    }
+    if version < ClusterVersion::SAFE_DEFAULTS {
+        return LockedKeys::default();
+    }
+    let deadline = router.env().now() + TIMEOUT;
+    let found = join_all(preview.left.iter().map(|store| search_store(router, store, preview, deadline))).await;
+    LockedKeys {
+        is_complete: preview.silent.is_empty() && found.iter().all(|found| found.is_complete),
+        keys: found.into_iter().flat_map(|found| found.keys).collect(),
+    }
+}
+
+async fn search_store<E: Env>(
+    router: &Router<E>,
+    store: &StoreInfo,
+    preview: &Preview,
+    deadline: Instant,
+) -> LockedKeys {
+    let mut found = LockedKeys::default();
+    let mut from = Bytes::new();
+    while found.keys.len() < KEYS_MAX && router.env().now() < deadline {
+        let request = Request::Disk(DiskRequest::Locks { from });
+        let timeout = deadline.since(router.env().now());
+        let answer = router.rpc().call(Channel::Client, &store.client_address, request, timeout).await;
+        let Ok(Response::Disk(DiskReply::Locks(LockPage { locks, next }))) = answer else { break };
+        for (key, owner) in locks {
+            if preview.keeps(&key) && !preview.keeps(&owner.primary) {
+                found.keys.insert(key);
+            }
+        }
+        let Some(next) = next else { return LockedKeys { is_complete: true, ..found } };
+        from = next;
+    }
+    found
+}
