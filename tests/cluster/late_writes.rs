@@ -43,7 +43,8 @@ impl Relay {
                 if let Some(version) = version.filter(|_| request.starts_with("GET /version")) {
                     let _ =
                         write!(stream, "HTTP/1.1 200 -\r\nconnection: close\r\n\r\n{{\"cluster-version\":{version}}}");
-                } else if request.starts_with("GET") {
+                } else if request.starts_with("GET") || request.starts_with("POST /backups") {
+                    // Raising the versions for a restore is as safe to repeat as a read.
                     let _ = io::copy(&mut send(&node, &request).0, &mut stream);
                 } else {
                     if fate == Writes::Executed {
