@@ -14,8 +14,7 @@ use super::{
     lead::Candidate,
     member::{Followed, Member},
     moments::Restorable,
-    recipient_of,
-    run::{Run, is_full, warn},
+    run::{Run, is_full, recipient_of, warn},
     saved_position::SavedPosition,
 };
 use crate::{

@@ -20,8 +20,6 @@ mod saved_position;
 
 use std::{path::Path, time::Duration};
 
-use xxhash_rust::xxh3::xxh3_64;
-
 pub(super) use self::{
     follow::follow,
     list::list,
@@ -29,7 +27,7 @@ pub(super) use self::{
 };
 use self::{
     member::Member,
-    run::{Run, Seen, is_full, warn},
+    run::{Run, Seen, is_full, recipient_of, warn},
 };
 use super::{
     End,
@@ -63,11 +61,6 @@ pub(super) fn try_place(env: &impl Env, args: &BackupArgs) -> Result<(), String>
 /// The time of the backup in `folder` since 1970, as `ctl backups` shows it.
 pub(super) fn time_of(storages: &Storages, folder: &Path) -> Option<Duration> {
     Some(Member::read(storages, folder.parent()?, folder.file_name()?.to_str()?)?.time)
-}
-
-/// A hash of the public key for which new files are encrypted.
-fn recipient_of(args: &BackupArgs) -> Option<u64> {
-    args.encrypt_to.as_ref().map(|key| xxh3_64(key.trim().as_bytes()))
 }
 
 async fn copy_and_prune<E: Env>(

@@ -7,6 +7,8 @@ use std::{
     time::Duration,
 };
 
+use xxhash_rust::xxh3::xxh3_64;
+
 use super::{
     member::{Begun, Followed, Member, Survey, Verified},
     origin::Origin,
@@ -16,7 +18,7 @@ use crate::{
     backup::{LOCK, Storage, is_file_of_backup, points::POINTS},
     cli::{
         ctl::{
-            backup::{note_completion, open, shown},
+            backup::{BackupArgs, note_completion, open, shown},
             dated::{name_for, sequence_in},
             notes::{BEGUN, RUNNING, VERIFIED, write_note},
             storage::{NO_KEY, Storages},
@@ -56,6 +58,11 @@ pub(super) fn warn(why: &dyn std::fmt::Display) {
 
 pub(super) fn is_full(kind: ErrorKind) -> bool {
     matches!(kind, ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
+}
+
+/// A hash of the public key for which new files are encrypted.
+pub(super) fn recipient_of(args: &BackupArgs) -> Option<u64> {
+    args.encrypt_to.as_ref().map(|key| xxh3_64(key.trim().as_bytes()))
 }
 
 impl Run {

@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, time::Duration};
 use bytes::Bytes;
 use futures_util::future::join_all;
 
-use super::Preview;
+use super::preview::{LockedKeys, Preview};
 use crate::{
     api::recovery::Fate,
     env::{Channel, Env},
@@ -21,15 +21,6 @@ use crate::{
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// No further page is requested from a store that has reported this many keys.
 const KEYS_MAX: usize = 10_000;
-
-/// The locked keys of healthy shards whose primary lock is in a shard that has lost its majority.
-#[derive(Debug, Default)]
-pub struct LockedKeys {
-    /// The keys that were found.
-    pub keys: BTreeSet<Bytes>,
-    /// False if there may be further keys.
-    pub is_complete: bool,
-}
 
 /// Searches all stores that `preview` lists as left. `version` is that of the cluster.
 pub(super) async fn find<E: Env>(router: &Router<E>, version: ClusterVersion, preview: &Preview) -> LockedKeys {

@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{census::Census, locks::LockedKeys};
+use bytes::Bytes;
+
+use super::census::Census;
 use crate::{
     api::recovery::Fate,
     planted,
@@ -31,6 +33,15 @@ pub struct Preview {
     pub keeps_prophet: bool,
     /// The number of users.
     pub users: usize,
+}
+
+/// The locked keys of healthy shards whose primary lock is in a shard that has lost its majority.
+#[derive(Debug, Default)]
+pub struct LockedKeys {
+    /// The keys that were found.
+    pub keys: BTreeSet<Bytes>,
+    /// False if there may be further keys.
+    pub is_complete: bool,
 }
 
 impl Preview {
