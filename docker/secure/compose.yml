@@ -6,6 +6,7 @@ x-container: &container
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   read_only: true
+  healthcheck: { disable: true }
 
 x-node: &node
   <<: *container
@@ -16,9 +17,6 @@ x-node: &node
   secrets: [cluster]
   healthcheck:
     test: ["CMD", "/usr/local/bin/matrixkv", "ctl", "health", "--ready", "--strict"]
-    interval: 5s
-    timeout: 5s
-    start_period: 5m
 
 x-cluster: &cluster
   MATRIXKV_PEERS: ${PEERS:-node0,node1,node2}
@@ -77,7 +75,6 @@ services:
     <<: *container
     restart: always
     command: [ctl, backup, "${BACKUPS:-/data/matrixkv/nightly}", --follow, --keep, "${KEEP:-7}"]
-    healthcheck: { disable: true }
     # The backup does not get the cluster's secret, with which it could pose as a node.
     environment: { <<: *client, MATRIXKV_CA: /secrets/ca.crt, MATRIXKV_CERT: /secrets/tls.crt, MATRIXKV_KEY: /secrets/tls.key }
     volumes: ["backups:/data/matrixkv", "./secrets/backup:/secrets:ro"]
@@ -87,7 +84,6 @@ services:
     <<: *container
     profiles: [ctl]
     entrypoint: [/usr/local/bin/matrixkv, ctl]
-    healthcheck: { disable: true }
     environment: { <<: *client, MATRIXKV_SECRET: /run/secrets/cluster }
     secrets: [cluster]
     volumes: ["backups:/data/matrixkv", "./secrets/admin:/secrets:ro"]

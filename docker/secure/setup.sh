@@ -16,11 +16,8 @@ fi
 install -d -m 700 secrets
 pwd -P >secrets/.home
 
-if [ ! -e secrets/cluster.secret ] && [ -e secrets/ca ]; then
-    # The cluster has certificates of this CA, and would not admit a node with another one.
-    authority=$(cat secrets/ca/ca.crt secrets/ca/ca.key)
-    publish cluster.secret <<<"$authority"
-fi
+# A cluster that has certificates from secrets/ca would not admit a node with another CA.
+[ -e secrets/cluster.secret ] || [ ! -e secrets/ca ] || { ca=$(cat secrets/ca/ca.{crt,key}); publish cluster.secret <<<"$ca"; }
 [ -e secrets/cluster.secret ] || matrixkv secret cluster.secret
 chmod 644 secrets/cluster.secret
 [ -e secrets/backup/tls.crt ] || ./secret.sh client backup --days 3650
@@ -35,7 +32,6 @@ if with_secret settled --calm 0 2>/dev/null || [ ! -s secrets/admin/token ]; the
     save_token admin "$printed"
 fi
 compose run --rm -T ctl settled --calm 0
-users=$(compose run --rm -T ctl -o json user list)
-[[ $users = *'"name":"backup"'* && -s secrets/backup/token ]] || ./secret.sh user backup --backup
+[[ $(compose run --rm -T ctl -o json user list) = *'"name":"backup"'* && -s secrets/backup/token ]] || ./secret.sh user backup --backup
 compose up -d --no-recreate
 compose run --rm -T ctl status
