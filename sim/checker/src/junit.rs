@@ -1,6 +1,6 @@
 //! JUnit's XML, which build servers show.
 
-use crate::card;
+use crate::xml;
 
 /// A test case: a run, or the check of a history.
 pub struct Case {
@@ -30,6 +30,6 @@ pub fn xml(cases: &[Case]) -> String {
 
 /// `text` for XML, with its line ends and tabs.
 fn escape(text: &str) -> String {
-    let line = |line: &str| line.split('\t').map(card::escape).collect::<Vec<_>>().join("\t");
+    let line = |line: &str| line.split('\t').map(xml::escape).collect::<Vec<_>>().join("\t");
     text.split('\n').map(line).collect::<Vec<_>>().join("\n")
 }

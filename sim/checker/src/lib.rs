@@ -38,6 +38,8 @@ mod source;
 pub mod text;
 mod timeline;
 pub mod transactions;
+#[doc(hidden)]
+pub mod xml;
 
 /// The history of a run, which `sim/checker/README.md` describes: its events and operations, and their files.
 pub mod history {

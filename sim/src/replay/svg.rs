@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, fmt::Write as _};
 
-use matrixkv_checker::card::{escape, wrap};
+use matrixkv_checker::{card::wrap, xml::escape};
 
 use super::Run;
 

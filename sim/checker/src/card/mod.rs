@@ -8,4 +8,4 @@ pub use cycle::{card_of_anomaly, card_of_transactions};
 pub(crate) use operations::card_of_bars;
 pub use operations::{card, card_of_piece};
 #[doc(hidden)]
-pub use sheet::{escape, wrap};
+pub use sheet::wrap;

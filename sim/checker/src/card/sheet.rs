@@ -64,7 +64,7 @@ impl Sheet {
     }
 
     pub fn text(&mut self, class: &str, x: f64, y: f64, text: &str) {
-        let text = escape(text);
+        let text = crate::xml::escape(text);
         self.write(format_args!(r#"<text class="{class}" x="{x:.1}" y="{y:.1}">{text}</text>"#));
     }
 
@@ -74,13 +74,6 @@ impl Sheet {
             r#"<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width} {height}" width="{width}" role="img"><style>{STYLE}</style><rect class="paper" width="{width}" height="{height}" rx="10"/>{out}</svg>"#
         ) + "\n"
     }
-}
-
-/// `text` as the content of an element or an attribute. XML has no escape for a control character or a noncharacter.
-pub fn escape(text: &str) -> String {
-    let is_forbidden = |letter: char| letter.is_control() || matches!(letter, '\u{fffe}' | '\u{ffff}');
-    let text = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;");
-    text.replace(is_forbidden, "\u{fffd}")
 }
 
 fn capital(sentence: &str) -> String {
