@@ -17,8 +17,6 @@ pub mod backup;
 mod budget;
 pub mod client;
 #[cfg(feature = "server")]
-mod compat;
-#[cfg(feature = "server")]
 mod coordinator;
 pub mod env;
 #[cfg(feature = "server")]

@@ -38,6 +38,7 @@ const LAYERS: [(&str, &[&str]); 7] = [
         "sim/checker/src",
         &[
             "text",
+            "xml",
             "junit",
             "events",
             "history",
@@ -119,7 +120,6 @@ const LAYERS: [(&str, &[&str]); 7] = [
             "etcd",
             "backup",
             "node",
-            "compat",
         ],
     ),
     ("sim/story/src", &["show", "span", "invariant", "bugs", "check", "panic", "story"]),
