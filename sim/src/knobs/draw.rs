@@ -22,8 +22,8 @@ const KEYS_IN_TINY_SHARDS: usize = 6;
 /// The commits for which a transaction may have to wait.
 const COMMITS_IN_LINE: u32 = 50;
 
-/// The cluster versions of the releases 0.1.1 to 0.1.6. Half of the upgrades begin at the last release.
-const RELEASES: [u16; 10] = [6, 11, 13, 14, 15, 16, 16, 16, 16, 16];
+/// The cluster versions of the releases 0.1.1 to 0.1.7. Half of the upgrades begin at the last release.
+const RELEASES: [u16; 12] = [6, 11, 13, 14, 15, 16, 17, 17, 17, 17, 17, 17];
 
 impl Knobs {
     /// The knobs of `seed` before it is aimed at its families: a cluster with few requests on short keys, and without

@@ -71,9 +71,9 @@ fn folders_of_format_6_are_migrated_under_power_cuts() {
 fn seeds_begin_with_the_builds_of_releases_and_use_what_those_serve() {
     let drawn = (0..2000).map(|seed| seed::draw(seed, secs(60), &Profile::all()).0);
     let old: Vec<_> = drawn.filter(|knobs| knobs.old_builds).collect();
-    assert_eq!(BTreeSet::from_iter(old.iter().map(|knobs| knobs.old_build().0)), [6, 11, 13, 14, 15, 16].into());
+    assert_eq!(BTreeSet::from_iter(old.iter().map(|knobs| knobs.old_build().0)), [6, 11, 13, 14, 15, 16, 17].into());
     let (last, earlier): (Vec<_>, Vec<_>) = old.iter().partition(|knobs| knobs.old_build().0 >= 14);
-    assert!(last.len() > earlier.len(), "{} of the last three releases, {} of earlier ones", last.len(), earlier.len());
+    assert!(last.len() > earlier.len(), "{} of the last four releases, {} of earlier ones", last.len(), earlier.len());
     assert!(last.iter().any(|knobs| knobs.has_etcd()) && !earlier.iter().any(|knobs| knobs.has_etcd()));
     assert!(last.iter().any(|knobs| knobs.has_users) && last.iter().any(|knobs| knobs.uses_peers()));
 }
