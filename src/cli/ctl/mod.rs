@@ -44,7 +44,7 @@ mod verify;
 mod waiting;
 mod watch;
 
-use std::{path::PathBuf, process::ExitCode, time::Duration};
+use std::{process::ExitCode, time::Duration};
 
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::de::{DeserializeOwned, IgnoredAny};
@@ -68,6 +68,7 @@ pub use self::{
 };
 use super::{
     out,
+    security::{authority::Subject, secret::Secret},
     values::{self, PORT},
 };
 use crate::{
@@ -124,10 +125,15 @@ pub fn ctl(args: CtlArgs) -> ExitCode {
 
 /// An error is a mistake in the options.
 fn connect_and_run(args: CtlArgs) -> Result<End, String> {
-    let [ca, cert, key] = [args.ca, args.cert, args.private_key].map(|path| path.as_deref().map(expand_home));
-    let tls = tls(ca, cert, key)?;
+    let tls_files = tls_files(&args)?;
+    let tls = match tls_files.clone() {
+        Some(files) if args.secret.is_some() => Some(Tls::issue(files.ca, Box::new(Subject::ctl()))?),
+        Some(files) => Some(Tls::read(files, true)?),
+        None => None,
+    };
     if let CtlCommand::BackupWith(backup) = &args.command {
         backup.check_at()?;
+        backup.check_directory()?;
     }
     // The token is read after the wait, since its file may be replaced meanwhile.
     if let CtlCommand::BackupWith(backup @ BackupArgs { at: Some(At::Daily(time)), .. }) = &args.command {
@@ -138,13 +144,18 @@ fn connect_and_run(args: CtlArgs) -> Result<End, String> {
         }
         daily::wait_until(*time);
     }
-    let token = args.token.as_deref().map(values::token).transpose()?;
+    let token = token(&args)?;
     // A cluster without users takes an empty token, so the file is named only if the command fails.
     let empty_file =
         args.token.as_deref().and_then(|given| given.strip_prefix("file:")).filter(|_| token.as_deref() == Some(""));
     // A comma may end the list. A list of nothing is refused, or an unset variable would name the node on this machine.
     let given = args.node.iter().enumerate().filter(|(place, node)| *place == 0 || !node.trim().is_empty());
     let given = given.map(|(_, node)| values::node(node, tls.is_some())).collect::<Result<Vec<_>, _>>()?;
+    if let CtlCommand::User { command } = &args.command
+        && let Err(why) = command.save_ca(tls_files.as_ref())
+    {
+        return Ok(file::failed(&why));
+    }
     let end = crate::cli::runtime().block_on(async move {
         let env = RealEnv::connected(None, tls);
         let needs_node = !matches!(
@@ -157,13 +168,20 @@ fn connect_and_run(args: CtlArgs) -> Result<End, String> {
         }
         let waits_for_nodes = matches!(
             args.command,
-            CtlCommand::Settled { .. } | CtlCommand::BackupWith(_) | CtlCommand::Restored { .. }
+            CtlCommand::Settled { .. }
+                | CtlCommand::BackupWith(_)
+                | CtlCommand::Restored { .. }
+                | CtlCommand::Keys(KeyCommand::Load(_))
         );
         if needs_node
             && waits_for_nodes
             && let Some(why) = waiting::refused_handshake(&env, &nodes).await
         {
             return operate::refused(&why);
+        }
+        if args.secret.is_some() && matches!(args.command, CtlCommand::User { command: user::UserCommand::Add { .. } })
+        {
+            user::wait_for_cluster(&env, &nodes).await;
         }
         // The runtime polls a future from several places, and each would get its own copy of all commands.
         let command: std::pin::Pin<Box<dyn Future<Output = End>>> = Box::pin(run(&env, &nodes, args.command));
@@ -175,12 +193,30 @@ fn connect_and_run(args: CtlArgs) -> Result<End, String> {
     Ok(end)
 }
 
-fn tls(ca: Option<PathBuf>, cert: Option<PathBuf>, key: Option<PathBuf>) -> Result<Option<Tls>, String> {
-    match (ca, cert, key) {
-        (None, None, None) => Ok(None),
-        (Some(ca), None, None) => Tls::read(TlsFiles { ca, own: None }, true).map(Some),
-        (Some(ca), Some(cert), Some(key)) => Tls::read(TlsFiles { ca, own: Some((cert, key)) }, true).map(Some),
-        _ => Err("--cert and --key belong together, and to --ca".into()),
+/// The files that the options name. With a secret, that file has the CA.
+fn tls_files(args: &CtlArgs) -> Result<Option<TlsFiles>, String> {
+    let paths = [&args.secret, &args.ca, &args.cert, &args.private_key];
+    match paths.map(|path| path.as_deref().map(expand_home)) {
+        [None, None, None, None] => Ok(None),
+        [Some(ca), None, None, None] | [None, Some(ca), None, None] => Ok(Some(TlsFiles { ca, own: None })),
+        [None, Some(ca), Some(cert), Some(key)] => Ok(Some(TlsFiles { ca, own: Some((cert, key)) })),
+        [Some(_), ..] => Err("--secret excludes --ca, --cert and --key; each may also come from its variable".into()),
+        [None, ..] => Err("--cert and --key belong together, and to --ca".into()),
+    }
+}
+
+/// The token of `--token`, or else that of the secret. Health checks go without the latter, which ends at its first
+/// rotation, and so do nodes with a token of their own in `--node`.
+fn token(args: &CtlArgs) -> Result<Option<String>, String> {
+    if let Some(given) = &args.token {
+        return values::token(given).map(Some);
+    }
+    let is_health_check = matches!(args.command, CtlCommand::Probe { .. } | CtlCommand::Health { .. });
+    match &args.secret {
+        Some(path) if !is_health_check && !args.node.iter().any(|node| node.contains('@')) => {
+            Ok(Secret::read(&expand_home(path))?.token)
+        }
+        _ => Ok(None),
     }
 }
 
@@ -235,7 +271,7 @@ async fn run<E: Env>(env: &E, nodes: &[String], command: CtlCommand) -> End {
             }
         }
         CtlCommand::Scan { start, end, limit } => {
-            on_keys(KeyCommand::Scan(Scan { start, end, limit, ..Scan::default() })).await
+            on_keys(KeyCommand::Scan(Scan { start, end, limit: Some(limit), ..Scan::default() })).await
         }
         CtlCommand::Split { key, wait } => wait.asker(env, nodes).split(&key).await,
         CtlCommand::Merge { key, wait } => wait.asker(env, nodes).merge(&key).await,
@@ -317,9 +353,7 @@ async fn run<E: Env>(env: &E, nodes: &[String], command: CtlCommand) -> End {
         CtlCommand::Load { file, in_flight, give_up } => {
             on_keys(KeyCommand::Load(Bulk { file: RowsFile::at(&file), in_flight, give_up })).await
         }
-        CtlCommand::BackupWith(args @ BackupArgs { follow: true, .. }) => {
-            interrupt::until_signal(env, series::follow(env, nodes, &args)).await
-        }
+        CtlCommand::BackupWith(args @ BackupArgs { follow: true, .. }) => series::follow(env, nodes, &args).await,
         CtlCommand::BackupWith(args @ BackupArgs { at: Some(At::Moment(moment)), .. }) => {
             interrupt::until_signal(env, async { series::verify_moment(env, &args, moment) }).await
         }
