@@ -102,9 +102,10 @@ fn is_cross_site(request: &Parts) -> bool {
         return !matches!(site, "same-origin" | "none") && !follows_link;
     }
     // Over plain HTTP a browser sends only `Origin`, and a proxy may have replaced the `Host` to compare it with. A read
-    // with that header needs no check, since the browser hides its response from the page.
+    // with that header needs no check, since the browser hides its response from the page, and a preflight gets 405.
+    let may_write = !is_read && request.method != Method::OPTIONS;
     let is_other_host = |origin: &str| origin.split_once("://").map(|(_, host)| host) != text(header::HOST);
-    !is_read && text(header::ORIGIN).is_some_and(is_other_host) && !request.headers.contains_key(SAME_ORIGIN)
+    may_write && text(header::ORIGIN).is_some_and(is_other_host) && !request.headers.contains_key(SAME_ORIGIN)
 }
 
 /// The host of the header in lower case, without its port and a final dot. Of an IPv6 address only the bracket
