@@ -54,7 +54,8 @@ impl BrowserGuard {
         if protocol == Protocol::Monitor {
             return None;
         }
-        if is_cross_site(request) {
+        // etcd's gateway refuses every call from a page by itself, in its own format.
+        if protocol != Protocol::Etcd && is_cross_site(request) {
             return Some(forbidden("a page of another site may neither read nor change anything here"));
         }
         let host = host_name(request.headers.get(header::HOST)?);
