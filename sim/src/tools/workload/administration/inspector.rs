@@ -95,9 +95,12 @@ async fn too_large(world: &World, node: usize, capacity: u64) -> Option<Shard> {
         let page =
             Call::get(format!("/scan?start={}&end={}", encoded(start), encoded(end))).to(world, node).await.json();
         let rows = elements(&page["rows"]);
-        // The text of bytes that are not UTF-8 is longer than they are.
+        // The text of bytes that are not UTF-8 is longer than they are, and such a value has only base64.
         let texts = rows.iter().flat_map(|row| [&row["key"], &row["value"]]).filter_map(|text| text.as_str());
-        if rows.len() > 1 && texts.map(|text| text.chars().count() as u64).sum::<u64>() > capacity {
+        let binary = rows.iter().filter_map(|row| row["value-base64"].as_str());
+        let bytes =
+            texts.map(|text| text.chars().count()).chain(binary.map(|text| text.trim_end_matches('=').len() * 3 / 4));
+        if rows.len() > 1 && bytes.sum::<usize>() as u64 > capacity {
             return Some(shard);
         }
     }

@@ -122,10 +122,11 @@ fn body(answer: &Answer) -> Value {
     serde_json::from_slice(answer.body()).unwrap_or_default()
 }
 
-/// The bytes of a field, which has them in base64 too if and only if they are no UTF-8.
+/// The bytes of a field, which has them in base64 if and only if they are no UTF-8.
 fn exact(object: &Value, name: &str) -> Option<Bytes> {
-    let text = object[name].as_str()?;
-    let Some(base64) = object[format!("{name}-base64")].as_str() else { return Some(text.to_owned().into()) };
+    let Some(base64) = object[format!("{name}-base64")].as_str() else {
+        return Some(object[name].as_str()?.to_owned().into());
+    };
     BASE64_STANDARD.decode(base64).ok().filter(|bytes| str::from_utf8(bytes).is_err()).map(Bytes::from)
 }
 
