@@ -12,7 +12,9 @@ use crate::{
     keyspaces::{put, with_etcd},
     members::{three, three_with},
     security::{self, cert, matrixkv, section},
-    support::{Answer, Folder, Line, Node, Plan, asked, ctl, done, next_host, single, wait, within},
+    support::{
+        Answer, Folder, Line, Node, Plan, asked, ctl, done, next_host, single, wait, within, without_volatile_warning,
+    },
     users::{TRUSTED, add},
 };
 
@@ -111,6 +113,7 @@ fn a_backup_user_backs_up_and_changes_nothing() {
     assert!(last_backup().is_null());
     let place = folder.0.join("backup").display().to_string();
     let (code, out, error) = by(&nightly, &node, &["-o", "json", "backup", &place]);
+    let error = without_volatile_warning(&error);
     assert!(code == 0 && error.is_empty() && out.contains("\"keys\":1") && out.contains("keyspaces"), "{out}{error}");
     assert!(last_backup().is_u64());
     for command in [

@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 
 use crate::{
     stores::{cluster, leader, shard_at},
-    support::{Folder, Line, Node, asked, ctl, done, single, within},
+    support::{Folder, Line, Node, asked, ctl, done, single, within, without_volatile_warning},
     transactions::{runtime, set, two_shards, txn},
     users,
 };
@@ -223,7 +223,7 @@ fn back_up_through(address: &str, backup: &Path) -> String {
     let mut command = Command::new(env!("CARGO_BIN_EXE_matrixkv"));
     let output = command.args(["ctl", "--node", address, "backup"]).arg(backup).output().unwrap();
     assert!(output.status.success(), "{output:?}");
-    String::from_utf8(output.stderr).unwrap()
+    without_volatile_warning(str::from_utf8(&output.stderr).unwrap())
 }
 
 #[test]

@@ -21,7 +21,8 @@ fn says(node: &Node, words: &str) {
 /// The output of a `config check` that passes.
 fn check(folder: &Folder, arguments: &[&str]) -> String {
     let mut command = Command::new(env!("CARGO_BIN_EXE_matrixkv"));
-    let output = command.args(["config", "check"]).args(arguments).current_dir(&folder.0).output().unwrap();
+    let output =
+        command.args(["config", "check", "--data", "data"]).args(arguments).current_dir(&folder.0).output().unwrap();
     assert!(output.status.success(), "{output:?}");
     String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
 }
@@ -136,7 +137,7 @@ fn the_check_names_a_host_that_only_this_machine_reaches() {
     assert!(!check(&folder, &["--host", "localhost", "--peers", "localhost,127.0.0.2"]).contains("loopback address"));
     fs::write(
         folder.0.join("bound.toml"),
-        "host = 'localhost'\npeers = ['localhost', '192.0.2.1']\nbind = '192.0.2.2'",
+        "host = 'localhost'\npeers = ['localhost', '192.0.2.1']\nbind = '192.0.2.2'\nsecurity.trusted-networks = ['192.0.2.0/24']",
     )
     .unwrap();
     let warning = check(&folder, &["bound.toml"]);

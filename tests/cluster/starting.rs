@@ -137,9 +137,9 @@ fn a_wrong_configuration_starts_nothing() {
 }
 
 #[test]
-fn an_unknown_key_is_a_warning_and_the_node_starts() {
+fn an_unknown_key_stops_the_node_before_it_touches_its_data() {
     let folder = Folder::new();
-    let node = single(&folder, "raft.tick-intervall = \"1s\"");
-    assert_contains(&node.log(), &["raft.tick-intervall", "unknown"]);
-    node.stop();
+    let plan = Plan::member(&folder.0, &next_host(), "", "[secruity]\nca-path = \"ca.crt\"");
+    assert_contains(&plan.start_expecting_failure(), &["secruity: unknown key", "did you mean security?"]);
+    assert!(!plan.data().exists());
 }

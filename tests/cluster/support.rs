@@ -404,3 +404,8 @@ pub fn single(folder: &Folder, before: &str) -> Node {
     node.wait_until_ready();
     node
 }
+
+/// The standard error of `ctl backup`, without the warning that the directory of a test will not last.
+pub fn without_volatile_warning(errors: &str) -> String {
+    errors.split_inclusive('\n').filter(|line| !line.ends_with("copy the backup elsewhere\n")).collect()
+}

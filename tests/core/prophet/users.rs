@@ -194,7 +194,7 @@ fn the_first_administrator_is_added_once_and_replaces_nobody() {
     // An upgrade may be held at this version.
     let mut prophet = Member::single(ClusterVersion(17), with_secret());
     prophet.wait(1);
-    assert_eq!(prophet.users(), [admin.clone()]);
+    assert_eq!(prophet.users(), std::slice::from_ref(&admin));
     let rotation = UserEdit::Rotate { token_hash: [8; 32], now: Duration::ZERO, keep_old: Duration::ZERO };
     assert_eq!(prophet.ask(FOUNDER, ProphetRequest::EditUser(admin.name.clone(), rotation)), ProphetReply::Accepted);
     prophet.reopen(with_secret());
