@@ -12,7 +12,7 @@ use crate::{
     namespace::is_in_namespace,
     security::matrixkv,
     skipped::skipped,
-    support::{Folder, Plan, done, next_host, single, within},
+    support::{Folder, Line, Plan, done, next_host, single, within},
 };
 
 const ANONYMOUS: &str = "3f3f3f3f3f3f3f3f3f3f3f3f3f3f3f3f3f3f3f3f3f3f3f3f3f3f3f3f3f3f3f3f/_data";
@@ -126,12 +126,15 @@ fn founder_with_a_role_file_serves_no_key_on_one_disk() {
         plan.launcher = vec!["env", "MATRIXKV_SECURITY_TRUSTED_NETWORKS=10.1.2.0/24"];
         plan.start()
     };
-    let mut founder = trusting(Plan::member(&folder.0, "10.1.2.1", "", ""));
+    let mut founder = trusting(Plan::member(&folder.0, "10.1.2.1", "", "etcd.addr = \"10.1.2.1:2479\""));
     founder.wait_until_ready();
     within("strict readiness", || founder.request("GET", "/ready?strict=true", b"").status == 200);
     for refused in [founder.set("k", "v"), founder.get("k"), founder.request("GET", "/scan", b"")] {
         assert!(refused.status == 503 && refused.body.contains("ctl config set max-replicas 1"), "{refused:?}");
     }
+    let mut etcd = Line::open(&founder.plan.address_at(2479));
+    etcd.send(b"POST /v3/kv/range HTTP/1.1\r\nhost: x\r\ncontent-length: 14\r\n\r\n{\"key\":\"aw==\"}");
+    assert_eq!(etcd.answer().status, 503, "{}", founder.log());
     done(&founder, &["config", "set", "max-replicas", "1"]);
     within("the founder serves", || founder.writes("k", "v"));
 

@@ -151,7 +151,8 @@ impl<E: Env> matrixkv_etcd::Caller for SignedIn<E> {
             let mut failed = None;
             let call = call.map(|outcome| outcome.map_err(|status| error_of(failed.insert(status))));
             let outcome = self.front.measured_with(kind, key, bytes, call).await;
-            outcome.map_err(|_| failed.expect("the call has left it"))
+            // The front refuses a call by itself while the node serves no key.
+            outcome.map_err(|error| failed.unwrap_or_else(|| super::error::layer_error(error).into()))
         }
         .boxed()
     }
