@@ -21,8 +21,13 @@ fn says(node: &Node, words: &str) {
 /// The output of a `config check` that passes.
 fn check(folder: &Folder, arguments: &[&str]) -> String {
     let mut command = Command::new(env!("CARGO_BIN_EXE_matrixkv"));
-    let output =
-        command.args(["config", "check", "--data", "data"]).args(arguments).current_dir(&folder.0).output().unwrap();
+    let output = command
+        .args(["config", "check"])
+        .args(arguments)
+        .env("MATRIXKV_DATA", "data")
+        .current_dir(&folder.0)
+        .output()
+        .unwrap();
     assert!(output.status.success(), "{output:?}");
     String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
 }
