@@ -125,8 +125,19 @@ fn a_drain_that_cannot_end_says_why() {
         (spare, others) => (spare[0], others[0]),
     };
     let (gone, drained) = (store_of(&nodes[spare]), store_of(&nodes[drained]).to_string());
+    // Prophet accepts no drain once it has noticed the loss, so the drain begins first, while nothing may move.
+    let limit_moves = |node: &Node, limit: &str| {
+        for key in ["replica-schedule-limit", "resource-schedule-limit"] {
+            within("the limit is set", || ctl(node, &["config", "set", key, limit]).0 == 0);
+        }
+    };
+    limit_moves(&nodes[0], "0");
+    within("the drain has begun", || {
+        ctl(&nodes[0], &["drain", &drained, "--wait", "1"]).2.contains("holds 1 replicas")
+    });
     drop(nodes.remove(spare));
     let node = &nodes[0];
+    limit_moves(node, "64");
     let (code, _, output) = ctl(node, &["drain", &drained, "--wait", "8"]);
     assert_eq!(code, 1, "{output}");
     for why in [&format!("(store {drained}) holds 1 replicas"), "nothing can be done", &format!("store-{gone}")] {
