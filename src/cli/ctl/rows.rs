@@ -124,7 +124,8 @@ impl RowsFile {
         }
         let unreadable = |error| self.unreadable(&error);
         let mut rows = Rows::new(self);
-        let (mut bytes, memory_max) = (0, memory_max());
+        let mut bytes = 0;
+        let memory_max = memory_max();
         for (place, piece) in text::lines(input).enumerate() {
             // A cut within a character leaves bytes that are no text.
             let piece =

@@ -61,7 +61,8 @@ const HOLD_POLL: Duration = Duration::from_millis(50);
 
 impl<E: Env> Api<E> {
     async fn hold(&self, until: Instant) {
-        let (env, status) = (&self.front.env, &self.front.status);
+        let env = &self.front.env;
+        let status = &self.front.status;
         while status.serves_no_key_since().is_some() && !status.is_stopping() && env.now() < until {
             env.sleep(HOLD_POLL).await;
         }

@@ -1,6 +1,6 @@
 //! The search for a linearizable order of the calls on a counter, a bank or a queue.
 //!
-//! It is a depth-first search that never enters a configuration twice (Lowe, "Testing for linearizability", 2017). A
+//! The search is depth-first, and never enters a configuration twice (Lowe, "Testing for linearizability", 2017). A
 //! configuration is the set of placed calls and the state of the [`Object`]. Calls are tried in the order of their
 //! answers, so the history of a correct store needs little backtracking.
 //!
@@ -249,7 +249,7 @@ impl Search<'_> {
                 return vec![Choice { call, detours: all_detours }];
             }
         }
-        // Of equal calls only the one that ends first is tried: swap two of them, and an order still holds.
+        // The search tries only the equal call that ends first: swap two of them, and an order still holds.
         let mut classes = BTreeSet::new();
         let mut choices = Vec::new();
         for &call in &pending {

@@ -84,7 +84,7 @@ enum Step {
 struct Exit {
     began: usize,
     ended: usize,
-    /// Its index in the answer of a drain.
+    /// The element's index in the answer of a drain.
     index: usize,
 }
 
