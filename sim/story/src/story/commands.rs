@@ -99,7 +99,6 @@ impl Cluster {
                 self.create_whole(&words.numbers(1), &absent);
             }
             "halves" => self.create_halves(&words.numbers(1)),
-            "upgrade" => self.upgrade(words.optional(1)),
             "order" => self.order(words.number(1), words.word(2), words.number(3), words.optional(4)),
             "change" => self.change(words.number(1), words.word(2), words.word(3), words.number(4)),
             "recover" => self.recover(words.number(1), words.word(2)),

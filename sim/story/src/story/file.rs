@@ -1,16 +1,11 @@
 //! The file of a story: a command on each line, and below it the lines of its output, which begin with `|`.
-//!
-//! The old form is read too: all commands, a line `---`, and then each command again behind `> ` with its output.
 
 use super::{Cluster, Verdict, commands};
-
-/// The line between the two parts of the old form.
-const DIVIDER: &str = "\n---\n";
 
 /// Runs the commands of a story's file. Gives the file with the output of this build, and the verdict.
 pub fn run(file: &str) -> (String, Verdict) {
     let file = normalize(file);
-    let script = file.split(DIVIDER).next().unwrap_or_default().trim_end();
+    let script = file.trim_end();
     let mut cluster = Cluster::with_output();
     let mut story = String::new();
     let mut mistake = None;
@@ -27,7 +22,7 @@ pub fn run(file: &str) -> (String, Verdict) {
 
 /// The commands whose output in `file` is not that in `actual`, which [`run`] gave for it. Empty if there are none.
 pub fn difference(file: &str, actual: &str) -> String {
-    let recorded = recorded(&normalize(file));
+    let recorded = normalize(file);
     let [recorded, actual] = [&*recorded, actual].map(|story| Vec::from_iter(story.trim_end().lines()));
     let [recorded, actual] = [&recorded, &actual].map(|lines| Vec::from_iter(lines.chunk_by(|_, it| is_output(it))));
     let mut difference = String::new();
@@ -59,42 +54,27 @@ fn normalize(file: &str) -> String {
     file.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n")
 }
 
-/// The story that a file has recorded, in the form that [`run`] gives.
-fn recorded(file: &str) -> String {
-    let Some((_, transcript)) = file.split_once(DIVIDER) else { return file.to_owned() };
-    let convert =
-        |line: &str| line.strip_prefix("> ").map_or_else(|| as_output(line), |command| format!("{command}\n"));
-    transcript.lines().map(convert).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::{difference, run};
 
-    const NEW: &str = "# Two stores.\nstores 2\n\nshard 1 2\n  | 1 opened at 5\n  | 2 opened at 5\n";
-    const OLD: &str = "# Two stores.\nstores 2\n\nshard 1 2\n---\n\
-        > # Two stores.\n> stores 2\n> \n> shard 1 2\n  1 opened at 5\n  2 opened at 5\n";
+    const STORY: &str = "# Two stores.\nstores 2\n\nshard 1 2\n  | 1 opened at 5\n  | 2 opened at 5\n";
 
     fn judge(file: &str) -> String {
         difference(file, &run(file).0)
     }
 
     #[test]
-    fn both_forms_run_alike_and_fail_with_another_output() {
-        for file in [NEW, OLD] {
-            assert_eq!(run(file).0, NEW);
-            assert_eq!(judge(file), "");
-            let wrong = judge(&file.replace("2 opened at 5", "2 opened at 4"));
-            assert_eq!(wrong, "line 4:\n  shard 1 2\n    | 1 opened at 5\n-   | 2 opened at 4\n+   | 2 opened at 5\n");
-        }
-        // A command without a record, and a record without its command.
-        assert_ne!(judge(&OLD.replace("---", "hush\n---")), "");
-        assert_ne!(judge(&format!("{OLD}> hush\n")), "");
+    fn a_story_fails_with_another_output() {
+        assert_eq!(run(STORY).0, STORY);
+        assert_eq!(judge(STORY), "");
+        let wrong = judge(&STORY.replace("2 opened at 5", "2 opened at 4"));
+        assert_eq!(wrong, "line 4:\n  shard 1 2\n    | 1 opened at 5\n-   | 2 opened at 4\n+   | 2 opened at 5\n");
     }
 
     #[test]
     fn an_indented_command_is_no_output() {
-        let indented = NEW.replace("shard", "  shard");
+        let indented = STORY.replace("shard", "  shard");
         assert_eq!(run(&indented).0, indented);
     }
 
@@ -107,7 +87,7 @@ mod tests {
 
     #[test]
     fn a_story_may_be_saved_on_windows_and_a_wrong_line_is_named() {
-        let story = "stores 1\nshard 1\ntick 20 1\n---\nold output\n";
+        let story = "stores 1\nshard 1\ntick 20 1\n";
         let (output, verdict) = run(story);
         assert!(output.contains("leads term") && verdict.mistake.is_none(), "{output}");
         assert_eq!(run(&format!("\u{feff}{}", story.replace('\n', "\r\n"))).0, output);

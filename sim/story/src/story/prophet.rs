@@ -63,15 +63,15 @@ fn peer(store: u64, role: PeerRole) -> Peer {
 
 impl Cluster {
     /// Empty orders.
-    fn orders(&self, version: ClusterVersion) -> StoreOrders {
+    fn orders(&self) -> StoreOrders {
         StoreOrders {
             stores: vec![],
             members: vec![],
             create: vec![],
             recover: vec![],
             seek: vec![],
-            version,
-            folder: version,
+            version: ClusterVersion::BUILD,
+            folder: ClusterVersion::BUILD,
             settings: Box::new(self.settings.config.settings.clone()),
         }
     }
@@ -79,7 +79,7 @@ impl Cluster {
     /// Creates a shard of all keys. Its replicas on the stores in `absent` are not created.
     pub(super) fn create_whole(&mut self, on: &[u64], absent: &[u64]) {
         let peers = on.iter().chain(absent).map(|id| peer(*id, PeerRole::Voter)).collect();
-        self.create(SHARD, KeyRange::all(), peers, on);
+        self.create(Shard { id: SHARD, range: KeyRange::all(), epoch: Epoch::FIRST, peers }, on);
     }
 
     pub(super) fn create_halves(&mut self, on: &[u64]) {
@@ -87,22 +87,16 @@ impl Cluster {
         let halves = KeyRange::all().cut(&[b"m".to_vec()]);
         let peers: Vec<_> = on.iter().map(|id| peer(*id, PeerRole::Voter)).collect();
         let right = peers.iter().map(|peer| Peer { replica: ReplicaId(peer.replica.0 + 1), ..*peer }).collect();
-        self.create(SHARD, halves[0].clone(), peers, on);
-        self.create(RIGHT, halves[1].clone(), right, on);
+        self.create(Shard { id: SHARD, range: halves[0].clone(), epoch: Epoch::FIRST, peers }, on);
+        // A store pins the boundary of a shard with the first epoch, and Prophet could then never merge the halves.
+        let epoch = Epoch { conf_ver: Epoch::FIRST.conf_ver + 1, ..Epoch::FIRST };
+        self.create(Shard { id: RIGHT, range: halves[1].clone(), epoch, peers: right }, on);
     }
 
-    fn create(&mut self, id: ShardId, range: KeyRange, peers: Vec<Peer>, on: &[u64]) {
-        let shard = Shard { id, range, epoch: Epoch::FIRST, peers };
+    fn create(&mut self, shard: Shard, on: &[u64]) {
         for &id in on {
-            let orders = StoreOrders { create: vec![shard.clone()], ..self.orders(ClusterVersion::FIRST) };
+            let orders = StoreOrders { create: vec![shard.clone()], ..self.orders() };
             self.input(id, Input::StoreOrders(orders));
-        }
-    }
-
-    pub(super) fn upgrade(&mut self, version: Option<u64>) {
-        let version = version.map_or(ClusterVersion::FOLLOWER_READS, |version| ClusterVersion(version as u16));
-        for id in self.stores() {
-            self.input(id, Input::StoreOrders(self.orders(version)));
         }
     }
 
@@ -114,7 +108,7 @@ impl Cluster {
             Shard { id: shard, range, epoch, peers: vec![Peer { replica, ..peer(id, PeerRole::Voter) }] }
         });
         let recovery = Recovery { shard: SHARD, replica: ReplicaId(id * 10), into: into.collect() };
-        let orders = StoreOrders { recover: vec![recovery], ..self.orders(ClusterVersion::FIRST) };
+        let orders = StoreOrders { recover: vec![recovery], ..self.orders() };
         self.input(id, Input::StoreOrders(orders));
     }
 
@@ -129,10 +123,7 @@ impl Cluster {
                 range: shard.range,
             };
             let recovery = Recovery { shard: shard.id, replica, into: vec![into] };
-            self.input(
-                id,
-                Input::StoreOrders(StoreOrders { recover: vec![recovery], ..self.orders(ClusterVersion::FIRST) }),
-            );
+            self.input(id, Input::StoreOrders(StoreOrders { recover: vec![recovery], ..self.orders() }));
         }
     }
 
@@ -151,13 +142,13 @@ impl Cluster {
                 self.prophet.recoveries.push(Recovery { shard: into.id, replica, into: vec![into] });
             }
         }
-        let orders = StoreOrders { recover: self.prophet.recoveries.clone(), ..self.orders(ClusterVersion::FIRST) };
+        let orders = StoreOrders { recover: self.prophet.recoveries.clone(), ..self.orders() };
         self.input(id, Input::StoreOrders(orders));
     }
 
     /// Prophet seeks data of the first shard on store `id`. From now on it only shows the heartbeats of stores.
     pub(super) fn seek(&mut self, id: u64) {
-        self.input(id, Input::StoreOrders(StoreOrders { seek: vec![SHARD], ..self.orders(ClusterVersion::FIRST) }));
+        self.input(id, Input::StoreOrders(StoreOrders { seek: vec![SHARD], ..self.orders() }));
         self.prophet.is_seeking = true;
     }
 
@@ -166,7 +157,7 @@ impl Cluster {
         let peers = vec![Peer { replica: ReplicaId(100 + SHARD.0), ..peer(id, PeerRole::Voter) }];
         let shard = Shard { id: SHARD, range: KeyRange::all(), epoch: Epoch::FIRST.after_loss(), peers };
         let recovery = Recovery { shard: SHARD, replica: ReplicaId::NONE, into: vec![shard] };
-        let orders = StoreOrders { recover: vec![recovery], ..self.orders(ClusterVersion::FIRST) };
+        let orders = StoreOrders { recover: vec![recovery], ..self.orders() };
         self.input(id, Input::StoreOrders(orders));
     }
 
@@ -246,7 +237,7 @@ impl Cluster {
                 if served.len() > 0 {
                     self.network.send(PROPHET, id, Input::Served(served.collect()));
                 }
-                self.network.send(PROPHET, id, Input::StoreOrders(self.orders(ClusterVersion::BUILD)));
+                self.network.send(PROPHET, id, Input::StoreOrders(self.orders()));
             }
             Send::ShardHeartbeats(heartbeats) => {
                 heartbeats.into_iter().for_each(|heartbeat| self.prophet.learn(heartbeat.route.shard));

@@ -3,7 +3,7 @@
 use matrixkv::{
     engine::Batch,
     store::{Input, Send, Store},
-    types::{Fact, Incarnation, Instant, Rng, StoreId},
+    types::{ClusterVersion, Fact, Incarnation, Instant, Rng, StoreId},
 };
 
 use super::{Cluster, Filter, Kind, disk::Disk, garbled, network::Message, settings::TICK, words};
@@ -81,7 +81,9 @@ impl Cluster {
     fn open(&self, id: u64, incarnation: u64, disk: &Disk) -> Store {
         let config = self.settings.config(self.checks.is_some());
         let rng = Rng::new(id + 100 * self.settings.seed);
-        Store::open(StoreId(id), Incarnation(incarnation), config, rng, &disk.view()).unwrap()
+        let mut store = Store::open(StoreId(id), Incarnation(incarnation), config, rng, &disk.view()).unwrap();
+        store.learn_version(ClusterVersion::BUILD);
+        store
     }
 
     pub(super) fn restart(&mut self, id: u64) {

@@ -128,8 +128,6 @@ fn answer(reply: &DataReply) -> String {
             let more = next.as_ref().map_or(String::new(), |next| format!(", and goes on at {}", next.escape_ascii()));
             format!("listed {}at revision {revision}{more}", rows.collect::<String>())
         }
-        // The output of stories is released, and says `Held` for a locked key.
-        DataReply::Done(Answer::Range(RangeAnswer::Locked(key))) => format!("Held({key:?})"),
         DataReply::Done(Answer::Range(answer)) => format!("{answer:?}"),
         DataReply::Refused(Refusal { cause: RefusalCause::NotLeader(route), .. }) => {
             format!("refused: not the leader; {:?} is", route.leader)
@@ -161,11 +159,6 @@ fn transacted(answer: &TxnAnswer) -> String {
             format!("saw {}", show::list(seen.iter().map(one)))
         }
         TxnAnswer::Committed(effects) => format!("is committed, with {} effects", effects.len()),
-        // The output of stories is released, and says "anchor" for the primary lock.
-        TxnAnswer::Decided { settled, has_primary } => {
-            format!("Decided {{ settled: {settled:?}, has_anchor: {has_primary} }}")
-        }
-        TxnAnswer::NoPrimaryLock => "NoAnchor".into(),
         other => format!("{other:?}"),
     }
 }
