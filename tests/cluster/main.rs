@@ -104,6 +104,7 @@ mod tasks;
 mod timeline;
 mod transactions;
 mod transport;
+mod ttls;
 mod users;
 mod watch_http;
 mod watches;

@@ -56,11 +56,8 @@ pub use network::TappedNetwork;
 #[cfg(not(test))]
 pub use node::run_node;
 pub use recording::{NodeState, Recording};
-pub use time::{Clock, now, pause};
+pub use time::{Clock, WallClock, now, pause};
 pub use trace::Trace;
-
-/// The wall clock when a run begins: in the year 2026.
-const EPOCH: Duration = Duration::from_secs(1_780_000_000);
 
 /// Sees all that one server does.
 pub trait Witness: Send + Sync {
@@ -102,6 +99,7 @@ struct Inner {
     net: Net,
     names: Names<Option<usize>>,
     clock: Clock,
+    wall_clock: WallClock,
     trace: Trace,
     machine: NodeHandle,
     cpu: Cpu,
@@ -133,7 +131,19 @@ impl SimEnv {
         let losing = net.clone();
         disk.when_power_is_lost(move || losing.kill_node(node, KillKind::Power));
         let machine = Handle::current().get_node(madsim::plugin::node()).expect("the node that runs this exists");
-        SimEnv(Arc::new(Inner { node, disk, net, names: Names::default(), clock, trace, machine, cpu, witness }))
+        let wall_clock = net.wall_clock(node);
+        SimEnv(Arc::new(Inner {
+            node,
+            disk,
+            net,
+            names: Names::default(),
+            clock,
+            wall_clock,
+            trace,
+            machine,
+            cpu,
+            witness,
+        }))
     }
 }
 
@@ -170,7 +180,7 @@ impl Env for SimEnv {
     }
 
     fn unix_time(&self) -> Duration {
-        EPOCH + (self.now() - Instant::default())
+        self.0.wall_clock.show(time::now().unwrap_or(0))
     }
 
     fn sleep(&self, duration: Duration) -> impl Future<Output = ()> + Send + 'static {

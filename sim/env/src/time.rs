@@ -1,16 +1,26 @@
 //! Virtual time. One clock is true: madsim's. Each incarnation of a node sees it through its own [`Clock`], which
-//! starts anywhere and may run fast, slow, or not at all, or jump ahead.
+//! starts anywhere and may run fast, slow, or not at all, or jump ahead. A machine's [`WallClock`] is right until a
+//! fault steps it.
 //!
 //! Limits of the model: a timer that was set before a clock fault wakes at its original time, and only then reads the
 //! faulty clock.
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard},
+    sync::{
+        Arc, Mutex, MutexGuard,
+        atomic::{AtomicI64, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
 use madsim::time::{Instant, Sleep, TimeHandle, sleep};
 use matrixkv::types::{self, Rng};
+
+/// The true time of day when a run begins: in the year 2026.
+const EPOCH: Duration = Duration::from_secs(1_780_000_000);
+
+/// Wall clocks that count as right differ by at most this much.
+const SKEW_MAX: Duration = Duration::from_millis(200);
 
 /// A million parts.
 const MILLION: i128 = 1_000_000;
@@ -100,6 +110,39 @@ impl Clock {
     /// It jumps ahead.
     pub fn jump(&self, by: Duration) {
         self.state().shown += by.as_nanos() as u64;
+    }
+}
+
+/// The wall clock of a machine. It survives restarts, and no fault of the monotonic clock affects it. Clones are one clock.
+#[derive(Clone, Debug)]
+pub struct WallClock {
+    /// The small error that it always has.
+    skew: Duration,
+    error_millis: Arc<AtomicI64>,
+}
+
+impl WallClock {
+    /// A clock that is as right as NTP usually keeps it.
+    pub fn new(rng: &mut Rng) -> Self {
+        WallClock { skew: rng.duration(Duration::ZERO, SKEW_MAX), error_millis: Arc::default() }
+    }
+
+    /// The time since 1970 that it shows at the true time `now`.
+    pub fn show(&self, now: u64) -> Duration {
+        let right = EPOCH + self.skew + Duration::from_nanos(now);
+        let error = self.error_millis();
+        let amount = Duration::from_millis(error.unsigned_abs());
+        if error < 0 { right.saturating_sub(amount) } else { right + amount }
+    }
+
+    /// By how much it is ahead; negative if it is behind.
+    pub fn error_millis(&self) -> i64 {
+        self.error_millis.load(Relaxed)
+    }
+
+    /// It steps, so that it is ahead by this much.
+    pub fn set_error_millis(&self, error: i64) {
+        self.error_millis.store(error, Relaxed);
     }
 }
 

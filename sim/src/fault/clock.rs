@@ -1,4 +1,5 @@
-//! Faults of clocks. They affect a node's current incarnation: the next one starts with a clock that runs right.
+//! Faults of clocks. Those of the monotonic clock affect a node's current incarnation: the next one starts with a clock
+//! that runs right. A wall clock stays wrong.
 
 use std::{ops::RangeInclusive, time::Duration};
 
@@ -6,10 +7,19 @@ use matrixkv::types::Rng;
 use serde::{Deserialize, Serialize};
 
 use super::{Drawn, FaultType, Injected, Site, skip};
-use crate::{cluster::Cluster, knobs::Knobs, show, span, target::Target, world::World};
+use crate::{
+    cluster::Cluster,
+    knobs::{Knobs, pick},
+    show, span,
+    target::Target,
+    world::World,
+};
 
 /// How many millionths a clock may run too fast.
 const DRIFTS: RangeInclusive<i32> = -500_000..=1_000_000;
+
+/// A store uses the last reading of a silent store's wall clock for less than this time.
+const READINGS_EXPIRE: Duration = Duration::from_secs(3);
 
 /// The drift of a clock that stands still.
 pub(crate) const STILL: i32 = -1_000_000;
@@ -133,6 +143,61 @@ impl FaultType for ClockFreeze {
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
         run_wrong(site, self.node, STILL, self.lasts, "stands still").await
+    }
+}
+
+/// A node's wall clock steps. It stays wrong until that of another node steps, since the product tolerates one wrong
+/// clock at a time.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct WallClockStep {
+    /// Which node.
+    pub node: Target,
+    /// How many seconds it is ahead afterwards, or behind if below zero. It never shows a time before 1970.
+    pub seconds: i32,
+}
+
+impl WallClockStep {
+    /// From a small slip to a clock that boots with 1970.
+    pub(crate) const SECONDS: [i32; 8] = [2, -2, 40, -40, 3600, -3600, i32::MAX, i32::MIN];
+
+    /// Corrects all wrong wall clocks, and waits until no node uses their last readings.
+    pub(crate) async fn correct_all(world: &World) {
+        let wrong =
+            || (0..world.knobs().nodes).map(|node| world.wall_clock(node)).find(|clock| clock.error_millis() != 0);
+        while let Some(clock) = wrong() {
+            clock.set_error_millis(0);
+            world.sleep(READINGS_EXPIRE).await;
+        }
+    }
+}
+
+impl FaultType for WallClockStep {
+    const NAMES: &'static [&'static str] = &["wall-clock-step"];
+    const AIMS_AT_LEADERS: bool = true;
+
+    fn draw(_: &str, Drawn { node, .. }: Drawn, _: &Knobs, rng: &mut Rng) -> Self {
+        WallClockStep { node, seconds: pick(rng, &Self::SECONDS) }
+    }
+
+    fn nodes(&self) -> Vec<usize> {
+        self.node.named()
+    }
+
+    fn words(&self) -> String {
+        format!("{}, to an error of {} s", self.node.words(), self.seconds)
+    }
+
+    async fn simulate(&self, site: &Site<World>) -> Injected {
+        let world = &site.cluster;
+        Self::correct_all(world).await;
+        let Some(node) = world.resolve(self.node) else { return Injected::Skipped(skip::NO_LEADER) };
+        if world.fewest_replicas() < 3 {
+            return Injected::Skipped("with fewer than three replicas, a shard has to trust each wall clock");
+        }
+        world.wall_clock(node).set_error_millis(i64::from(self.seconds) * 1000);
+        site.report(Duration::ZERO, &format!("the wall clock of node{node} steps to an error of {} s", self.seconds));
+        Injected::Yes
     }
 }
 

@@ -45,7 +45,7 @@ pub use self::{
     at_probe::AtProbe,
     bad_frames::BadFrames,
     breakable::Breakable,
-    clock::{ClockDrift, ClockFreeze, ClockJump},
+    clock::{ClockDrift, ClockFreeze, ClockJump, WallClockStep},
     damage::{BitFlip, Broken, Damage, Part},
     disaster::{LoseMajority, Loss},
     disk::{Access, DiskError, DiskFull, DiskStall, FullStart, Overload, SlowDisk},
@@ -355,6 +355,7 @@ faults! {
     MergeAt, MergeAndSplit,
     CutAll, LostAnswers, CutClients, CrashMachine, PauseMachine,
     ReadErrors, AtProbe, InnerCalls,
+    WallClockStep,
 }
 
 impl fmt::Display for Fault {

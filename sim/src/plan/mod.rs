@@ -156,6 +156,11 @@ impl Plan {
         self.faults.len() <= 1 && self.liveness.is_none() && knobs.has_usual_limits()
     }
 
+    /// Whether a wall clock steps.
+    pub fn has_wall_clock_steps(&self) -> bool {
+        self.faults.iter().any(|timed| matches!(timed.fault, Fault::WallClockStep(_)))
+    }
+
     /// Whether a clock jumps or runs wrong.
     pub fn has_wrong_clocks(&self) -> bool {
         self.faults.iter().any(|timed| matches!(timed.fault, Fault::ClockJump(_) | Fault::ClockDrift(_)))

@@ -107,7 +107,9 @@ fn describe(envelope: &Envelope) -> Described {
         Body::Chunk(chunk) => ("snapshot chunk", chunk.head.shard.0, text),
         Body::ChunkAck(ack) => ("snapshot chunk", ack.shard.0, text),
         Body::Removed(removal) => ("removal", removal.shard.0, text),
-        Body::Alive { .. } | Body::Fullness(_) | Body::AskAddresses | Body::Addresses(_) => ("store alive", 0, text),
+        Body::Alive { .. } | Body::AliveAt { .. } | Body::Fullness(_) | Body::AskAddresses | Body::Addresses(_) => {
+            ("store alive", 0, text)
+        }
         Body::Request { request: Request::Data(_), .. } | Body::Response { response: Response::Data(_), .. } => {
             ("forwarded request", 0, text)
         }

@@ -39,7 +39,7 @@ use tokio::sync::Notify;
 use self::{machines::Machines, witness::Tapped};
 use crate::{
     check::{ClusterModel, Intents, Invariant, settings::Settings},
-    env::{Clock, Cpu, Net, SimDisk, SimEnv, SimEnvSetup, Trace},
+    env::{Clock, Cpu, Net, SimDisk, SimEnv, SimEnvSetup, Trace, WallClock},
     knobs::{HTTP_PORT, Knobs, LastingFault, Links, Place, READERS, Transport},
     record::Record,
     target::Target,
@@ -377,6 +377,11 @@ impl World {
     /// The clock of the incarnation that `node` has now.
     pub fn clock(&self, node: usize) -> Option<Clock> {
         self.0.net.clock(self.0.first + node).filter(|_| self.state(node) == State::Up)
+    }
+
+    /// The wall clock of `node`'s machine.
+    pub fn wall_clock(&self, node: usize) -> WallClock {
+        self.0.net.wall_clock(self.0.first + node)
     }
 
     /// How `node`'s clock runs from now on, in millionths too fast, in this incarnation.

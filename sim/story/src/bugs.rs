@@ -246,7 +246,19 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
 
         // Values go before their TTL is over.
         Bug::OwnTime => (&[Keys, Linearizable, Durable], &[Story("a_new_leader_goes_on_with_the_time_of_the_shard")]),
+        Bug::TrustFastestWallClock => (&[Keys], &[Scenario("workloads::ttls_and_retries_outlast_a_stop")]),
         Bug::ExpireNewer => (&[Keys, Linearizable, Durable], &[Story("a_key_goes_when_its_time_is_over")]),
+
+        // Values outlive their TTL, or a retry is applied again.
+        Bug::IgnoreStops | Bug::OutageAgesIds => (&[Keys], &[Scenario("workloads::ttls_and_retries_outlast_a_stop")]),
+        Bug::IgnoreStalls => (&[Keys], &[Scenario("workloads::ttls_run_while_nodes_are_frozen")]),
+        Bug::IgnoreWaits => (
+            &[Keys],
+            &[
+                Story("a_wait_does_not_move_the_named_end_of_a_ttl"),
+                Scenario("workloads::a_merge_waits_for_an_election"),
+            ],
+        ),
 
         // A write lands in rows that another shard counts, or a membership goes where its decider did not mean it. A
         // shard whose counts cannot be is put out of service at its next split.

@@ -84,9 +84,12 @@ const SCENARIOS: &[(&str, fn())] = by_name![
     watches::a_watch_ends_with_the_rights_of_its_user,
     watches::watchers_are_ahead_of_their_nodes,
     watches::watchers_learn_of_lost_history,
+    workloads::a_merge_waits_for_an_election,
     workloads::clients_race_to_replace_the_same_value,
     workloads::copies_of_a_write_change_nothing,
     workloads::locks_and_counters_through_all_faults,
+    workloads::ttls_and_retries_outlast_a_stop,
+    workloads::ttls_run_while_nodes_are_frozen,
 ];
 
 /// Each bug that has a scenario, with that scenario.

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use matrixkv_sim::{
-    fault::{CutPair, Fault, Isolate, Kill, Pause, PowerLossAll, Split},
+    fault::{CutPair, Fault, Isolate, Kill, Pause, PowerLossAll, Split, WallClockStep},
     knobs::{Clients, Knobs},
     plan::Plan,
     run::Report,
     script::{Act, Script, Step},
     target::Target,
-    workload::{Batches, Locks},
+    workload::{Batches, Locks, Ttls, ttls::Outage},
 };
 
 use crate::support::*;
@@ -181,4 +181,38 @@ fn locks_end_on_time() {
     let knobs = Knobs { clients: 1, think_max: secs(1), shard_capacity: 64 << 20, ..splitting(211) };
     let report = must_hold(Knobs { workloads: [Clients::Leases].into(), ..knobs }, Plan::empty(secs(8)));
     at_least(&report, "runs whose locks ended on time", 1);
+}
+
+/// A short run with steps of two wall clocks, and then `outage`.
+fn outage_after_clock_steps(seed: u64, outage: Outage) {
+    let starts = vec![std::time::Duration::ZERO; 3];
+    let mut knobs = patient(Knobs { nodes: 3, prophet_nodes: 3, starts, clients: 2, shards: 2, ..busy(seed) });
+    knobs.set(Ttls { ages: false, outage });
+    let step = |node, seconds| WallClockStep { node: Target::Node(node), seconds };
+    let report = must_hold(knobs, Plan::empty(secs(8)).with(secs(1), step(0, 3600)).with(secs(2), step(1, i32::MIN)));
+    at_least(&report, "outages with checked TTLs and retries", 1);
+}
+
+/// TTLs run while nodes are down, by a majority of the wall clocks, and write ids do not age meanwhile.
+#[test]
+#[ignore = "long: run by `.ci/run`"]
+pub fn ttls_and_retries_outlast_a_stop() {
+    let outages = [Outage::StopAll, Outage::StopAll, Outage::StopMajority];
+    for (seed, outage) in (240..).zip(outages) {
+        outage_after_clock_steps(seed, outage);
+    }
+}
+
+/// TTLs run while all processes are frozen.
+#[test]
+#[ignore = "long: run by `.ci/run`"]
+pub fn ttls_run_while_nodes_are_frozen() {
+    outage_after_clock_steps(244, Outage::FreezeAll);
+}
+
+/// A merge that has to wait for an election lengthens no TTL.
+#[test]
+#[ignore = "long: run by `.ci/run`"]
+pub fn a_merge_waits_for_an_election() {
+    outage_after_clock_steps(245, Outage::MergeInElection);
 }

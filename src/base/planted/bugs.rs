@@ -167,6 +167,16 @@ bugs! {
     LoseRevision = "lose-revision-on-split",
     /// A new leader takes its own clock for the time of the shard.
     OwnTime = "time-of-the-node",
+    /// TTLs do not run while all replicas of a shard are down.
+    IgnoreStops = "ttls-ignore-stops",
+    /// TTLs do not run while a process is frozen.
+    IgnoreStalls = "ttls-ignore-stalls",
+    /// The time for which a request waits is added to its absolute expiry.
+    IgnoreWaits = "ttls-ignore-waits",
+    /// A restarted leader measures its downtime by the fastest wall clock, and not by a majority.
+    TrustFastestWallClock = "trust-fastest-wall-clock",
+    /// A shard forgets write ids during an outage.
+    OutageAgesIds = "outage-ages-ids",
     /// The removal of a key whose TTL was over removes a newer value too.
     ExpireNewer = "expire-newer-value",
     /// A copy of a write changes the key again.

@@ -32,11 +32,12 @@ impl Steady {
         Steady { shown: now, seen: now, leap_max }
     }
 
-    /// The time without leaps when the clock shows `now`.
-    pub fn at(&mut self, now: Instant) -> Instant {
-        self.shown = self.shown + now.since(self.seen).min(self.leap_max);
+    /// The time without leaps when the clock shows `now`, and the time that this call has left out.
+    pub fn at(&mut self, now: Instant) -> (Instant, Duration) {
+        let passed = now.since(self.seen);
+        self.shown = self.shown + passed.min(self.leap_max);
         self.seen = self.seen.max(now);
-        self.shown
+        (self.shown, passed.saturating_sub(self.leap_max))
     }
 }
 
@@ -70,9 +71,9 @@ mod tests {
     fn a_steady_clock_goes_on_and_does_not_leap() {
         let (start, second) = (Instant(7), Duration::from_secs(1));
         let mut steady = Steady::new(start, second);
-        assert_eq!(steady.at(start + second), start + second);
-        assert_eq!(steady.at(start + second * 3600), start + second * 2);
-        assert_eq!(steady.at(start + second * 3600), start + second * 2);
-        assert_eq!(steady.at(start + second * 3600 + second / 2), start + second * 5 / 2);
+        assert_eq!(steady.at(start + second), (start + second, Duration::ZERO));
+        assert_eq!(steady.at(start + second * 3600), (start + second * 2, second * 3598));
+        assert_eq!(steady.at(start + second * 3600), (start + second * 2, Duration::ZERO));
+        assert_eq!(steady.at(start + second * 3600 + second / 2), (start + second * 5 / 2, Duration::ZERO));
     }
 }

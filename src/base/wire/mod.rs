@@ -21,6 +21,7 @@ mod health;
 mod key;
 mod knowledge;
 pub mod legacy;
+mod named_ends;
 mod nodes;
 mod program;
 mod prophet;
@@ -165,6 +166,13 @@ pub enum Body {
     Fullness(Fullness),
     /// As [`Self::MemberRemoved`], for a member that is to join again. Since [`crate::types::ClusterVersion::RESTORES`].
     MemberReplaced(ReplicaId),
+    /// As [`Self::Alive`], with the sender's wall clock. Since [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
+    AliveAt {
+        /// As in [`Self::Alive`].
+        without: Vec<ShardId>,
+        /// Milliseconds since 1970.
+        unix_millis: u64,
+    },
 }
 
 impl Body {
@@ -286,6 +294,8 @@ pub enum Request {
     KnowsPolicy(u64),
     /// To a store: the requests of its node's clients, by shard. Since [`crate::types::ClusterVersion::SHARD_LOAD`].
     ShardLoad,
+    /// To a store: its node's wall clock. Since [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
+    WallClock,
 }
 
 impl Request {
@@ -380,4 +390,6 @@ pub enum Response {
     Stalled,
     /// To [`Request::ShardLoad`], with the store that answers.
     ShardLoad(crate::types::StoreId, Box<ShardLoad>),
+    /// To [`Request::WallClock`]: the store that answers, and the milliseconds since 1970.
+    WallClock(StoreId, u64),
 }

@@ -32,6 +32,8 @@ impl Body {
             Body::Addresses(own) => store(own),
             Body::AskAddresses | Body::Fullness(_) | Body::MemberReplaced(_) => true,
             Body::ChunkAck(_) | Body::Alive { .. } | Body::Confirm(_) | Body::MemberRemoved(_) => true,
+            // Offsets to this clock are signed, and must not overflow.
+            Body::AliveAt { unix_millis, .. } => *unix_millis < 1 << 60,
             Body::Request { request, .. } => match request {
                 Request::Data(request) => data_request(request),
                 Request::Prophet(request) | Request::ProphetFor { request, .. } => prophet_request(request),
@@ -52,6 +54,7 @@ impl Body {
                 | Request::Disk(_)
                 | Request::Top
                 | Request::ShardLoad
+                | Request::WallClock
                 | Request::Telemetry(_)
                 | Request::Etcd(_)
                 | Request::LongLocks => true,
@@ -68,6 +71,7 @@ impl Body {
                 Response::Disk(DiskReply::Remnants(remnants)) => leaderless(remnants),
                 Response::Data(_) | Response::Disk(_) | Response::Top(..) | Response::Etcd(_) => true,
                 Response::Telemetry(_) | Response::KnowsPolicy(_) | Response::Stalled | Response::ShardLoad(..) => true,
+                Response::WallClock(..) => true,
                 Response::Restore(answer) => restore_answer(answer),
                 Response::Prophet(reply) => prophet_reply(reply),
                 Response::Join(JoinReply::Joined { id: given, .. }) => id(given.0),

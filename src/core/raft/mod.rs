@@ -28,7 +28,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 pub(crate) use group::Prefetch;
 pub(crate) use group::keeps_live_majority;
-pub use group::{Fork, Group, GroupReady, Outgoing, SnapshotUse, Status};
+pub use group::{Fork, Group, GroupReady, Outgoing, SnapshotUse, Status, Timed};
 pub use log::unapplied;
 pub use row::GroupRow;
 pub(crate) use windows::{WINDOW_MIN, Windows};

@@ -53,7 +53,7 @@ impl KvMachine {
         writes: &RecentWrites,
         batch: &mut Batch,
     ) -> Result<Result<Option<(WriteId, Judged)>, Reply>, EngineError> {
-        let time = self.time;
+        let time = self.service_time();
         if let Some(found) = writes.find(id, time) {
             return Ok(Ok(Some(found)));
         }
@@ -103,7 +103,7 @@ impl KvMachine {
         batch: &mut Batch,
     ) -> Result<Option<Bucket>, EngineError> {
         let bucket = if self.spills(id, writes) { self.bucket(key, id, batch)? } else { None };
-        Ok(bucket.filter(|bucket| bucket.wait_for_room(self.time).is_none()))
+        Ok(bucket.filter(|bucket| bucket.wait_for_room(self.service_time()).is_none()))
     }
 
     /// Writes a bucket from [`remember`]. Gives its key, and the time at which it is due.
@@ -111,11 +111,11 @@ impl KvMachine {
         probe!(Retries, "a busy key spills an id into a bucket");
         let stored = Stored::with_sums(sums, row.content.as_ref());
         self.replace(key.clone(), stored, &row, Cause::Write { id: None, is_done: false }, batch);
-        (key, row.due().expect("it remembers a write"))
+        (key, row.due(self.outage_millis()).expect("it remembers a write"))
     }
 
     fn spills(&self, id: WriteId, writes: &RecentWrites) -> bool {
-        id.may_spill() && writes.count(self.time) >= ROW_IDS.get()
+        id.may_spill() && writes.count(self.service_time()) >= ROW_IDS.get()
     }
 
     /// The bucket of the write `id` of `key`; `None` if it is in another shard.

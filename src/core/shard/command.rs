@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::Sums;
+use super::{Sums, WallTime};
 use crate::{
     types::{Epoch, KeyRange, Peer, ReplicaId, Shard, ShardId},
     wire::{BusyKey, Frozen, LockOwner, RangeAnswer, StaleNumber, TxnAnswer, TxnOp, Write, Written},
@@ -103,6 +103,15 @@ pub enum Command {
         epoch_version: u64,
         /// The high bits of a version.
         generation: u64,
+    },
+    /// Advance the shard's time, and relate it to the wall clocks.
+    SetClock {
+        /// The shard's time at the proposal.
+        time: u64,
+        /// Whether the shard may have been unable to take writes since the last time in its log.
+        ends_outage: bool,
+        /// The voters' wall clocks at the proposal, if the leader has heard a majority.
+        wall: Option<WallTime>,
     },
 }
 

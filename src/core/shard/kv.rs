@@ -6,6 +6,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
     Content, Head, Reply, Row, Sums,
+    clock::ClockState,
     commits::Commits,
     removals::Removals,
     replays::{ReplayTable, Replays},
@@ -55,6 +56,8 @@ pub struct KvMachine {
     pub(super) replays: Replays,
     /// The entries of `replays`, only while the machine travels.
     pub(super) packed_replays: ReplayTable,
+    /// Relates `time` to wall clocks and outages. Absent until a leader has logged it, from cluster version 18 on.
+    pub(super) clock: Option<ClockState>,
 
     // The fields from here on are not in the row.
     pub(super) removals: Removals,
@@ -98,6 +101,7 @@ crate::tagged_fields!(KvMachine {
         deleted_range,
         news,
     ],
+    2 => clock,
 });
 
 /// The part of a row that is counted and reported.
@@ -245,11 +249,6 @@ impl KvMachine {
     /// The time of the shard in milliseconds, as the last entry with a time had it. Zero if no key ever had a TTL.
     pub fn time(&self) -> u64 {
         self.time
-    }
-
-    /// This machine, going on at `time`.
-    pub fn at(self, time: u64) -> KvMachine {
-        KvMachine { time, ..self }
     }
 
     /// A command has this time; zero if it has none.

@@ -5,7 +5,7 @@ use std::borrow::Cow::{self, Borrowed};
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::{Command, Proposal, Sums};
+use super::{Command, Proposal, Sums, WallTime};
 use crate::{
     types::{Epoch, KeyRange, Peer, ReplicaId, ShardId},
     wire::{
@@ -36,6 +36,7 @@ enum Logged<'a> {
     Confirm { epoch_version: u64 },
     Pin { epoch_version: u64 },
     RaiseGeneration { epoch_version: u64, generation: u64 },
+    SetClock { time: u64, ends_outage: bool, wall: Option<WallTime> },
 }
 
 /// Whether these are the bytes of an `Absorb`. Each entry is looked at, so this decodes nothing.
@@ -68,6 +69,7 @@ impl Logged<'_> {
                 Logged::DeleteRange { epoch_version, range: Borrowed(range) }
             }
             Command::Sweep => Logged::Sweep,
+            Command::SetClock { time, ends_outage, wall } => Logged::SetClock { time, ends_outage, wall },
             Command::Pin { epoch_version } => Logged::Pin { epoch_version },
             Command::RaiseGeneration { epoch_version, generation } => {
                 Logged::RaiseGeneration { epoch_version, generation }
@@ -116,6 +118,7 @@ impl Logged<'_> {
                 Command::DeleteRange { epoch_version, range: range.into_owned() }
             }
             Logged::Sweep => Command::Sweep,
+            Logged::SetClock { time, ends_outage, wall } => Command::SetClock { time, ends_outage, wall },
             Logged::Pin { epoch_version } => Command::Pin { epoch_version },
             Logged::RaiseGeneration { epoch_version, generation } => {
                 Command::RaiseGeneration { epoch_version, generation }

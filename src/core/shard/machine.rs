@@ -43,6 +43,7 @@ impl Machine for KvMachine {
             Command::RaiseGeneration { epoch_version, generation } => {
                 Ok(self.raise_generation(epoch_version, generation))
             }
+            Command::SetClock { time, ends_outage, wall } => Ok(self.set_clock(time, ends_outage, wall)),
             Command::Sweep => self.sweep(batch),
             Command::Freeze { epoch_version, sums } => Ok(self.freeze(epoch_version, sums)),
             Command::Absorb { right, time } => self.absorb(*right, time, batch),

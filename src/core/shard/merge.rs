@@ -3,14 +3,13 @@
 //! Nothing is rolled back.
 //!
 //! Invariants:
-//! - a frozen shard changes nothing but its members, so each copy of its rows is final;
+//! - a frozen shard changes nothing but its members and its clock, so each copy of its rows is final;
 //! - a shard is absorbed once, however often and late `Absorb` arrives;
 //! - no counter of either shard goes back, and no TTL gets shorter.
 
-use super::{Event, KvMachine, Reply, Row, Sums, kv::Stored, removals::Removals};
+use super::{Content, Event, KvMachine, Reply, Row, Sums, kv::Stored, removals::Removals};
 use crate::{
     engine::{Batch, EngineError},
-    invariant::invariant,
     planted,
     probe::probe,
     types::{Cause, Epoch, Shard},
@@ -94,18 +93,19 @@ impl KvMachine {
         tail.next = right.tail.as_ref().map(|tail| tail.next).unwrap_or_default();
         planted!(MergeKeepsNext, tail.next = next);
         self.sums = self.sums.plus(right.sums);
-        self.sessions.absorb(self.shard.id, right.sessions, right.packed_sessions, self.time, batch)?;
-        self.replays.absorb(self.shard.id, right.packed_replays, (right.time, self.time), batch)?;
+        self.absorb_clock(&right);
+        let old_service_time = right.service_time();
+        let service_time = self.service_time();
+        self.sessions.absorb(self.shard.id, right.sessions, right.packed_sessions, service_time, batch)?;
+        self.replays.absorb(self.shard.id, right.packed_replays, (old_service_time, service_time), batch)?;
         for (key, bytes) in frozen.rows {
-            let row = Row::decode(&bytes)?;
+            let mut row = Row::decode(&bytes)?;
             probe!(SplitsAndMerges, row.lock.is_some(), "a merge carries a hold");
             let before = Stored::new(&key, Some(&bytes), row.content.as_ref());
-            let time_left = row.due().map(|due| due.saturating_sub(right.time));
-            let row = row.with_times(|time| time.saturating_add(self.time).saturating_sub(right.time));
-            invariant!(
-                row.due().map(|due| due.saturating_sub(self.time)) == time_left,
-                "a merge changes the time that a TTL or the id of a write has left"
-            );
+            if let Some(Content { expiry: Some(expiry), .. }) = &mut row.content {
+                *expiry = expiry.saturating_add(self.time).saturating_sub(right.time);
+            }
+            row.writes.move_times(|until| until.saturating_add(service_time).saturating_sub(old_service_time));
             planted!(MergeKeepsExpiries, let row = Row::decode(&bytes)?);
             self.replace(key, before, &row, Cause::Merge, batch);
         }

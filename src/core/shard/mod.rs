@@ -10,6 +10,7 @@
 
 mod boundary;
 mod buckets;
+mod clock;
 mod command;
 mod commits;
 mod damage;
@@ -33,10 +34,12 @@ mod split;
 mod sums;
 mod tail;
 mod txn;
+mod waits;
 mod write;
 mod writes;
 
 pub(crate) use boundary::legal_boundary;
+pub use clock::WallTime;
 pub use command::{Command, Proposal, Reply, Transacted};
 pub use damage::{head_of, readable_version, with_other_head};
 pub(crate) use guard::{Current, Guarded, OVERDUE_MILLIS, Pinned, Since};
@@ -47,4 +50,5 @@ pub(crate) use read::{Blocked, Page, Unread, export, list, look, scan};
 pub(crate) use retries::{erase_sessions, shards_with_sessions};
 pub use row::{Content, Row, RowLock};
 pub use sums::Sums;
+pub use waits::count_wait;
 pub(crate) use write::needs_old_value;

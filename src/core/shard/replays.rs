@@ -16,8 +16,8 @@ use crate::{
     wire::{Replay, WriteId, decode, encode},
 };
 
-/// Results are replayed for so many milliseconds of the shard's time. A key remembers an id for no less, so results
-/// that are found are never those of an earlier use of that id.
+/// Results are replayed for so many milliseconds of the shard's service time. A key remembers an id for no less, so
+/// results that are found are never those of an earlier use of that id.
 const MILLIS: u64 = 10 * 60_000;
 /// A transaction looks for expired results at most once in so many milliseconds.
 const PRUNE_MILLIS: u64 = 60_000;
@@ -53,7 +53,7 @@ fn bounds(shard: ShardId, first: &Name, last: &Name) -> [Vec<u8>; 2] {
 /// The results of one transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Entry {
-    /// The shard's time at its commit.
+    /// The shard's service time at its commit.
     time: u64,
     replay: Replay,
 }
@@ -99,7 +99,7 @@ pub(super) struct Replays {
     bytes: u64,
     /// The sum of the entries' hashes. It makes them part of the state that replicas compare.
     hash: u64,
-    /// The shard's time at the last pruning.
+    /// The shard's service time at the last pruning.
     pruned_at: u64,
 }
 

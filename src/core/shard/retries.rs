@@ -31,7 +31,7 @@ impl KvMachine {
 
     /// The results of the transaction whose `id` [`Self::earlier_try`] has found.
     pub(super) fn earlier_results(&self, id: WriteId, batch: &Batch) -> Result<Option<Replay>, EngineError> {
-        let replay = self.replays.find(self.shard.id, id, self.time, batch)?;
+        let replay = self.replays.find(self.shard.id, id, self.service_time(), batch)?;
         probe!(Retries, replay.is_some(), "the retry of a transaction gets its results");
         Ok(replay)
     }
@@ -46,13 +46,13 @@ impl KvMachine {
     ) -> Result<(), EngineError> {
         let (shard, mut acknowledged) = (self.shard.id, None);
         if let Some(sequence) = id.sequence() {
-            acknowledged = self.sessions.record(shard, sequence, (id.bytes(), judged), self.time, batch)?;
+            acknowledged = self.sessions.record(shard, sequence, (id.bytes(), judged), self.service_time(), batch)?;
         }
         planted!(ForgetResults, let replay = None);
         if let Some(hash) = acknowledged {
             self.replays.forget(shard, hash, id, batch)?;
         }
-        replay.map_or(Ok(()), |replay| self.replays.record(shard, id, replay, self.time, batch))
+        replay.map_or(Ok(()), |replay| self.replays.record(shard, id, replay, self.service_time(), batch))
     }
 
     /// Whether a client session has ever written to these keys, or a transaction has left its results.

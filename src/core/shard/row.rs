@@ -84,17 +84,10 @@ impl Row {
         self.lock.as_ref().and_then(|lock| Some((&lock.owner, lock.reserved?)))
     }
 
-    /// The time of the shard after which the row has something to remove.
-    pub fn due(&self) -> Option<u64> {
+    /// The time of the shard after which the row has something to remove, if the shard has no further outage.
+    pub fn due(&self, outage_millis: u64) -> Option<u64> {
         let expiry = self.content.as_ref().and_then(|content| content.expiry);
-        expiry.into_iter().chain(self.writes.until()).min()
-    }
-
-    /// The row with other times of the shard.
-    pub(super) fn with_times(mut self, moved: impl Fn(u64) -> u64) -> Row {
-        self.content.iter_mut().for_each(|content| content.expiry = content.expiry.map(&moved));
-        self.writes.move_times(moved);
-        self
+        expiry.into_iter().chain(self.writes.until().map(|until| until.saturating_add(outage_millis))).min()
     }
 
     /// The bytes of the row; `None` if it has nothing to keep.

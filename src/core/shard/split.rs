@@ -55,6 +55,7 @@ impl KvMachine {
         let mut right = KvMachine {
             revision: self.revision,
             time: self.time,
+            clock: self.clock,
             fence: self.fence,
             // A session does not know the key of its last write, so both halves keep all of them.
             sessions: self.sessions,

@@ -349,7 +349,7 @@ impl Applying<'_> {
     }
 
     fn remember_commit(&mut self, id: TxnId) {
-        self.machine.commits.add(id, self.machine.revision, self.machine.time);
+        self.machine.commits.add(id, self.machine.revision, self.machine.service_time());
     }
 
     fn inquire(&mut self, owner: LockOwner, revision: u64) -> Result<TxnAnswer, EngineError> {
@@ -413,6 +413,7 @@ impl Applying<'_> {
     /// Writes the row, with the effect if there is one.
     fn write(&mut self, open: &mut Open, effect: Option<Effect>) -> Result<(), EngineError> {
         let time = self.machine.time;
+        let service_time = self.machine.service_time();
         let id = effect.as_ref().and_then(|effect| effect.remember.branch()).map(|(id, _)| id);
         let mut bucket = match id {
             Some(id) => self.machine.bucket_to_spill(open.key, id, &open.row.writes, self.batch)?,
@@ -429,14 +430,22 @@ impl Applying<'_> {
             None if id.is_some() => Cause::Write { id, is_done: false },
             None => Cause::Lock,
         };
-        self.change(open, cause, |row| effect.into_iter().for_each(|effect| apply(effect, row, bucket.as_mut(), time)));
-        self.dues.extend(open.row.due().map(|due| (Bytes::copy_from_slice(open.key), due)));
+        self.change(open, cause, |row| {
+            effect.into_iter().for_each(|effect| apply(effect, row, bucket.as_mut(), time, service_time))
+        });
+        self.dues.extend(open.row.due(self.machine.outage_millis()).map(|due| (Bytes::copy_from_slice(open.key), due)));
         self.dues.extend(bucket.map(|bucket| self.machine.write_bucket(bucket, self.batch)));
         Ok(())
     }
 }
 
-fn apply(Effect { version, change, remember }: Effect, row: &mut Row, bucket: Option<&mut Bucket>, time: u64) {
+fn apply(
+    Effect { version, change, remember }: Effect,
+    row: &mut Row,
+    bucket: Option<&mut Bucket>,
+    time: u64,
+    service_time: u64,
+) {
     let mut put = |value: Option<Bytes>, ttl: Ttl| {
         let expiry = ttl.expiry(row.content.as_ref().and_then(|old| old.expiry), time);
         let value = value.or_else(|| row.content.take().map(|old| old.value));
@@ -449,10 +458,10 @@ fn apply(Effect { version, change, remember }: Effect, row: &mut Row, bucket: Op
         Some(Change::Remove) => row.content = None,
         None => {}
     }
-    row.writes.forget(time);
+    row.writes.forget(service_time);
     if let Some((id, is_done)) = remember.branch().filter(|(id, _)| id.is_kept_in_row()) {
         let judged = Judged { is_done, version: row.content.as_ref().map(|content| content.version) };
-        buckets::remember(&mut row.writes, bucket, id, judged, time);
+        buckets::remember(&mut row.writes, bucket, id, judged, service_time);
     }
 }
 

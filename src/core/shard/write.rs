@@ -30,7 +30,7 @@ impl KvMachine {
             return Ok(Reply::Locked(key, lock.owner.clone()));
         }
         planted!(WriteOverHold, let lock = ignored);
-        writes.forget(self.time);
+        writes.forget(self.service_time());
         match self.earlier_try(&key, id, &writes, batch)? {
             Ok(None) => {}
             Ok(Some((_, judged))) => {
@@ -60,7 +60,7 @@ impl KvMachine {
         match id {
             Some(id) if id.is_kept_in_row() => {
                 bucket = self.bucket_to_spill(&key, id, &writes, batch)?;
-                remember(&mut writes, bucket.as_mut(), id, judged, self.time);
+                remember(&mut writes, bucket.as_mut(), id, judged, self.service_time());
             }
             Some(id) => self.record_try(id, judged, None, batch)?,
             None => {}
@@ -72,7 +72,7 @@ impl KvMachine {
             self.replace(key, stored, &row, Cause::Write { id: id.map(WriteId::bytes), is_done }, batch);
         }
         let bucket_due = bucket.map(|bucket| Box::new(self.write_bucket(bucket, batch)));
-        Ok(Reply::Written(written(detail, judged, number, old), row.due(), bucket_due))
+        Ok(Reply::Written(written(detail, judged, number, old), row.due(self.outage_millis()), bucket_due))
     }
 
     /// The content after the change of `old`, and a number for the answer. The error says why `old` does not fit.
@@ -120,7 +120,7 @@ impl KvMachine {
                 continue;
             }
             let mut row = before.clone();
-            row.writes.forget(self.time);
+            row.writes.forget(self.service_time());
             // The time counts whole milliseconds, so an equal one may be too early.
             let is_over =
                 row.content.as_ref().and_then(|content| content.expiry).is_some_and(|expiry| expiry < self.time);
@@ -134,7 +134,7 @@ impl KvMachine {
             if is_over && row.content.take().is_some() {
                 self.revision += 1;
             }
-            left.extend(row.due().map(|due| (key.clone(), due)));
+            left.extend(row.due(self.outage_millis()).map(|due| (key.clone(), due)));
             // A row that kept its old writes would stay due, and each new leader would propose it again.
             if row != before {
                 let stored = Stored::with_sums(sums, before.content.as_ref());

@@ -8,7 +8,8 @@ use crate::{
     wire::{Judged, RecentWrite, WriteId},
 };
 
-/// How long a write is remembered, in milliseconds of the shard's time.
+/// How long a write is remembered, in milliseconds of the shard's service time (see [`super::clock`]). All times in
+/// this module are of that kind.
 const MILLIS: u64 = 10 * 60_000;
 /// Writes that a row remembers at most. It refuses more, since a forgotten one might be done twice.
 const WRITES_MAX: usize = 256;
@@ -20,7 +21,7 @@ pub struct RecentWrites(Vec<Entry>);
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Entry {
     write: RecentWrite,
-    /// The time of the shard after which it is forgotten.
+    /// The time after which it is forgotten.
     until: u64,
 }
 
@@ -55,7 +56,7 @@ impl RecentWrites {
         self.0.is_empty()
     }
 
-    /// The time of the shard after which all are forgotten.
+    /// The time after which all are forgotten.
     pub fn until(&self) -> Option<u64> {
         self.0.last().map(|write| write.until)
     }

@@ -69,6 +69,8 @@ pub enum Input {
         store: StoreId,
         /// Shards whose replica there is out of service.
         without: Vec<ShardId>,
+        /// The sender's wall clock in Unix milliseconds, if the cluster's version has it.
+        wall_clock: Option<u64>,
     },
     /// The state of another store's disk.
     Fullness(StoreId, Fullness),
@@ -136,7 +138,9 @@ impl Input {
     /// A request has waited until `clock`.
     pub fn deduct_wait(&mut self, clock: Instant) {
         if let Input::Request { arrived, request, .. } = self {
-            request.timeout = request.timeout.saturating_sub(clock.since(*arrived));
+            let waited = clock.since(*arrived);
+            request.timeout = request.timeout.saturating_sub(waited);
+            crate::shard::count_wait(&mut request.op, waited);
         }
     }
 
@@ -206,6 +210,8 @@ pub enum Send {
         to: StoreId,
         /// Shards of both stores whose replica here is out of service.
         without: Vec<ShardId>,
+        /// The sender's wall clock in Unix milliseconds, if the cluster's version has it.
+        wall_clock: Option<u64>,
     },
     /// Tells another store the state of this one's disk.
     Fullness {

@@ -78,7 +78,7 @@ use self::{
 use crate::{
     engine::{EngineError, Table, View},
     invariant::invariant,
-    raft::{Fork, Group, GroupRow},
+    raft::{Fork, Group, GroupRow, Refused},
     shard::{Command, KvMachine},
     types::{ClusterVersion, Fact, Incarnation, Instant, ReplicaId, Rng, ShardId, ShardRoute, Stale, StoreId},
 };
@@ -258,12 +258,17 @@ impl Store {
 
     /// Proposes a command of the store's own. Gives the token of its outcome; `None` if it is refused.
     fn propose(&mut self, shard: ShardId, command: &Command, proposer: Proposer) -> Option<u64> {
+        self.try_propose(shard, command, proposer).ok()
+    }
+
+    /// As [`Self::propose`], with the reason for a refusal.
+    fn try_propose(&mut self, shard: ShardId, command: &Command, proposer: Proposer) -> Result<u64, Refused> {
         let token = self.tokens.issue();
         let proposed = self.with_group(shard, |group| group.propose(token, command));
         self.touch(shard);
-        proposed?.ok()?;
+        proposed.unwrap_or(Err(Refused::NotLeader))?;
         self.tokens.assign(token, shard, proposer);
-        Some(token)
+        Ok(token)
     }
 
     fn touch(&mut self, shard: ShardId) {

@@ -12,7 +12,7 @@ use crate::{
     log, planted,
     raft::Group,
     shard::KvMachine,
-    types::{ShardId, StoreId},
+    types::{ClusterVersion, ShardId, StoreId},
     wire::StoreInfo,
 };
 
@@ -27,6 +27,8 @@ pub(super) struct PeerStores {
     neighbours: BTreeSet<StoreId>,
     /// Stores that have sent "alive" since this one did.
     callers: BTreeSet<StoreId>,
+    /// Stores that got this one's wall clock since the last tick.
+    told_in_tick: BTreeSet<StoreId>,
     heard_at: BTreeMap<StoreId, u64>,
     /// New neighbours from which no message has come yet.
     unheard: BTreeSet<StoreId>,
@@ -75,18 +77,18 @@ impl Store {
     /// Sends "alive" to the peer stores, and looks for silent ones.
     pub(super) fn tick_peer_stores(&mut self) {
         self.peers.ticks += 1;
+        self.peers.told_in_tick.clear();
         let (ticks, timeout) = (self.peers.ticks, self.config.group.election_ticks as u64);
         if ticks % (timeout / LOOK_UPS).max(1) == 0 {
             self.look_up_neighbours();
         }
         if ticks.is_multiple_of(self.config.group.heartbeat_ticks as u64) {
-            let alive_message =
-                |to: &StoreId| Send::Alive { to: *to, without: self.replicas.quarantined_shared_with(*to) };
             // A replica without data does not know its peers, but they know it.
             let lacks_peers = self.replicas.awaits_data();
             let callers =
                 self.peers.callers.iter().filter(|store| lacks_peers && !self.peers.neighbours.contains(store));
-            let messages: Vec<_> = self.peers.neighbours.iter().chain(callers).map(alive_message).collect();
+            let messages: Vec<_> =
+                self.peers.neighbours.iter().chain(callers).map(|to| self.alive_message(*to)).collect();
             self.out.send_before_commit.extend(messages);
             self.peers.callers.clear();
         }
@@ -97,6 +99,22 @@ impl Store {
                 log::warn!(store = self.peers.name_of(store), "a store is silent: others lead its shards soon");
                 self.with_each_active_group(|group| wake(group, store, Why::Lost));
             }
+        }
+    }
+
+    fn alive_message(&self, to: StoreId) -> Send {
+        Send::Alive { to, without: self.replicas.quarantined_shared_with(to), wall_clock: self.own_wall_clock() }
+    }
+
+    fn own_wall_clock(&self) -> Option<u64> {
+        let may_send = self.cluster_version >= ClusterVersion::SAFE_DEFAULTS;
+        self.features.ttls.wall_clocks.of_store(self.id, self.now).filter(|_| may_send)
+    }
+
+    /// Sends "alive" with the wall clock to `store` ahead of time, at most once between two ticks.
+    pub(super) fn send_wall_clock(&mut self, store: StoreId) {
+        if self.own_wall_clock().is_some() && self.peers.told_in_tick.insert(store) {
+            self.out.send_before_commit.push(self.alive_message(store));
         }
     }
 
@@ -151,8 +169,11 @@ impl Store {
     }
 
     /// That store runs, but its replicas of these shards are out of service.
-    pub(super) fn hear_alive(&mut self, store: StoreId, without: Vec<ShardId>) {
+    pub(super) fn hear_alive(&mut self, store: StoreId, without: Vec<ShardId>, wall_clock: Option<u64>) {
         self.hear_store(store);
+        if let Some(unix_millis) = wall_clock {
+            self.features.ttls.wall_clocks.hear(store, unix_millis, self.now);
+        }
         self.peers.callers.insert(store);
         for shard in without {
             if self.with_group(shard, |group| wake(group, store, Why::Lost)) == Some(true) {

@@ -9,6 +9,7 @@ use crate::types::ShardId;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Proposer {
     Expiry,
+    Clock,
     Split,
     Freeze,
     ConfirmMerge,

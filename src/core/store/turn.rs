@@ -74,7 +74,7 @@ impl Store {
             Input::Removed(removal) => self.hear_removal_from_peer(removal),
             Input::NoMember(removal) => self.hear_removal(removal, None),
             Input::Served(served) => self.keys.served.extend(served),
-            Input::Alive { store, without } => self.hear_alive(store, without),
+            Input::Alive { store, without, wall_clock } => self.hear_alive(store, without, wall_clock),
             Input::Fullness(store, fullness) => self.full_peers.hear(store, fullness, self.peers.ticks),
             Input::Confirm { store, confirmations } => self.take_confirmations(store, confirmations),
             Input::Read(result) => self.take_read(*result),
@@ -143,6 +143,10 @@ impl Store {
             probe!(Commits, "a follower on a full disk drops entries");
             self.note_dropped_entry(shard);
             return;
+        }
+        if inner.get_msg_type() == MessageType::MsgRequestVote && self.features.ttls.has_clock(shard) {
+            // The winner may need the wall clocks of its voters before it serves.
+            self.send_wall_clock(message.from.store);
         }
         self.features.absorptions.hear(&message);
         self.features.ttls.pass_time(shard, &mut inner, &mut context!(self));
@@ -364,6 +368,7 @@ impl Store {
         if let Some(entry) = ready.timed {
             self.features.ttls.set_clock(shard, entry, &self.replicas, self.now);
         }
+        self.features.ttls.close_gap(shard, &context!(self));
         let damage = self.answer_reads(shard, ready.reads, batch.view(), false)?;
         for token in ready.refused_reads {
             let answer = self.answer_refused_read(token);

@@ -7,3 +7,4 @@ pub mod cut;
 pub mod health;
 pub mod recovery;
 pub mod verify;
+pub mod wall_clock;

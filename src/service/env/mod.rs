@@ -70,10 +70,11 @@ pub trait Env: Clone + Send + Sync + 'static {
         std::future::ready(())
     }
 
-    /// The monotonic clock of this node.
+    /// The monotonic clock of this node. It goes on while the process is frozen or the machine sleeps.
     fn now(&self) -> Instant;
 
-    /// The time since 1970 by the wall clock. Clients give times by it; nothing else may depend on it.
+    /// The time since 1970 by the wall clock. Clients give times by it, and TTLs measure stops by it. It may step, and
+    /// no read or election depends on it.
     fn unix_time(&self) -> Duration;
 
     /// Resolves after `duration`.

@@ -508,8 +508,9 @@ impl<E: Env> Router<E> {
         let patience = self.read_timeout(left);
         let timeout = if op.is_read() && !tries.may_run_beside(op) { patience } else { left };
         let is_local = tries.is_local;
-        let request =
+        let mut request =
             DataRequest { shard: route.shard.id, epoch: route.shard.epoch, timeout, op: op.clone(), is_local };
+        crate::shard::count_wait(&mut request.op, now.since(tries.began));
         let (mut beside, tries) = (None, &*tries);
         let end = async {
             let early = SEARCH_AFTER.min(patience);

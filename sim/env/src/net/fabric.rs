@@ -19,7 +19,7 @@ use super::{
     policy::{Direction, Links},
     stream::SimStream,
 };
-use crate::{Clock, Trace, rng_for};
+use crate::{Clock, Trace, WallClock, rng_for};
 
 /// How long the operating system bears silence: unacknowledged bytes, or unanswered probes (as the real world's
 /// sockets are set up, see `matrixkv::env::real`).
@@ -69,6 +69,7 @@ pub(super) struct Host {
     /// How many random numbers it was given, over all its incarnations.
     random: u64,
     pub(super) clock: Option<Clock>,
+    pub(super) wall_clock: Option<WallClock>,
 }
 
 /// A socket that is bound to a port.

@@ -44,7 +44,7 @@ use self::{
     fabric::{Event, Fabric},
     names::NameServers,
 };
-use super::{Clock, Trace, recording::NodeState};
+use super::{Clock, Trace, WallClock, recording::NodeState};
 
 /// How a node dies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -169,6 +169,12 @@ impl Net {
     /// `node` is dead from now on, until a [`super::SimEnv`] is made for it. To be called before its tasks are dropped.
     pub fn kill_node(&self, node: usize, kill_kind: KillKind) {
         self.with(|fabric, now| fabric.kill_node(now, node, kill_kind));
+    }
+
+    /// The wall clock of `node`'s machine.
+    pub fn wall_clock(&self, node: usize) -> WallClock {
+        let mut rng = matrixkv::types::Rng::new(self.seed() ^ (node as u64) << 32);
+        self.with(|fabric, _| fabric.host(node).wall_clock.get_or_insert_with(|| WallClock::new(&mut rng)).clone())
     }
 
     /// The clock of `node`'s current incarnation; `None` if it was never started.

@@ -35,6 +35,7 @@ pub fn jobs<G: Cluster>(
     let job = |(place, number)| {
         let mut client = Client::new(cluster.clone(), number);
         client.clocks = fast_clocks(plan);
+        client.has_wall_clock_steps = plan.has_wall_clock_steps();
         (number, work(client, place, seeded_rng(cluster.knobs().seed, &format!("{group} {place}"))))
     };
     cluster.knobs().numbers_of(group).enumerate().map(job).collect()

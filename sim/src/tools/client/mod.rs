@@ -97,6 +97,8 @@ pub struct Client<G: Cluster> {
     written: u64,
     /// The clocks of nodes that run ahead.
     pub clocks: FastClocks,
+    /// Whether a node's wall clock may step between a request for its time and a request that uses that time.
+    pub has_wall_clock_steps: bool,
     /// By node, with when each was used last.
     connections: BTreeMap<usize, (Connection, Duration)>,
     /// The same, for the Redis protocol. The lock only lets a task hold `&self` while it waits: streams are not `Sync`.
@@ -163,7 +165,12 @@ impl<G: Cluster> Client<G> {
     /// The `nth` further client on this one's machine, with connections and values of its own. It has no processes.
     pub fn twin(&self, nth: usize) -> Self {
         let twin = Self::on_machine(self.env.clone(), self.cluster.clone(), self.number);
-        Client { written: (nth as u64 + 1) * 10_000, clocks: self.clocks.clone(), ..twin }
+        Client {
+            written: (nth as u64 + 1) * 10_000,
+            clocks: self.clocks.clone(),
+            has_wall_clock_steps: self.has_wall_clock_steps,
+            ..twin
+        }
     }
 
     fn on_machine(env: G::Env, cluster: G, number: usize) -> Self {
@@ -177,6 +184,7 @@ impl<G: Cluster> Client<G> {
             processes,
             written: 0,
             clocks: FastClocks::default(),
+            has_wall_clock_steps: false,
             connections,
             redis: Mutex::default(),
             program: None,

@@ -472,7 +472,7 @@ fn retried_backups(knobs: &mut Knobs, rng: &mut Rng) {
 
 /// Minutes cost least in three nodes with one quiet shard and rare heartbeats.
 fn age(knobs: &mut Knobs, _: &mut Rng) {
-    knobs.set(Ttls { ages: true });
+    knobs.set(Ttls { ages: true, ..knobs.get() });
     knobs.nodes = 3;
     knobs.prophet_nodes = 3;
     knobs.starts.truncate(3);

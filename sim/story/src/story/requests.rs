@@ -120,6 +120,8 @@ impl Cluster {
         let key = bytes(words.get(2)?);
         let when = words.after("if").map_or(When::Always, |place| self.when(&key, words.word(place)));
         let ttl = words.after("for").map(|place| words.optional(place).map_or(Ttl::Forever, Ttl::Millis));
+        // No store reads the named end, so any will do.
+        let ttl = ttl.or(words.after("until").map(|place| Ttl::Until { millis: words.number(place), unix_end: 1 }));
         let write = |edit, ttl, detail| Write { key: key.clone(), when, edit, ttl, id: None, detail };
         let put = || Edit::Put(bytes(words.word(3)));
         Some(match words.word(0) {

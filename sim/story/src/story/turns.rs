@@ -224,7 +224,9 @@ impl Cluster {
             Send::ChunkAck { to, ack } => (to, Input::ChunkAck(ack)),
             Send::Removed { to, removal } => (to, Input::Removed(removal)),
             // Other stories tick a few stores at a time, and show what quiet groups do without these messages.
-            Send::Alive { to, without } if self.checks.is_some() => (to, Input::Alive { store: StoreId(id), without }),
+            Send::Alive { to, without, wall_clock } if self.checks.is_some() => {
+                (to, Input::Alive { store: StoreId(id), without, wall_clock })
+            }
             Send::Fullness { to, fullness } => (to, Input::Fullness(StoreId(id), fullness)),
             Send::Confirm { to, confirmations } => (to, Input::Confirm { store: StoreId(id), confirmations }),
             Send::Reply { ticket, reply } => return self.take_answer(ticket, reply),

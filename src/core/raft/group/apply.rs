@@ -128,7 +128,7 @@ impl<M: Machine> Group<M> {
         let beyond = machine.take_bytes_read().saturating_sub(entry.data.len() as u64);
         self.unapplied.count_row_reads(beyond);
         if machine.take_is_timed() {
-            out.timed = Some((entry.index, entry.term));
+            out.timed = Some(Timed { index: entry.index, term: entry.term, is_snapshot: false });
         }
         let events = machine.take_events();
         if !events.is_empty() && self.raft.state == StateRole::Leader {

@@ -16,11 +16,16 @@ impl<M: Machine> Group<M> {
     pub fn note_arrival(&mut self, message: &Message, now: Instant) {
         if let Some(last) = message.entries.last().filter(|_| message.get_msg_type() == MessageType::MsgAppend) {
             self.arrivals = [self.arrivals[1], Arrival { term: message.term, index: last.index, at: now }];
+            self.first_arrived = self.first_arrived.min(message.entries[0].index);
         }
     }
 
-    /// The earliest time that is known to lie after the proposal of this entry.
+    /// The earliest time that is known to lie after the proposal of this entry. `None` if the replica had the entry
+    /// before it was opened.
     pub fn arrival_of(&self, index: u64, term: u64) -> Option<Instant> {
+        if index < self.first_arrived {
+            return None;
+        }
         self.arrivals.iter().find(|arrival| arrival.term == term && arrival.index >= index).map(|arrival| arrival.at)
     }
 }

@@ -105,10 +105,21 @@ pub struct GroupReady<R, E> {
     pub refused_reads: Vec<Token>,
     /// Events for the store, to be handled in the same batch.
     pub events: Vec<E>,
-    /// Index and term of the last applied entry that had a time. A snapshot counts as one.
-    pub timed: Option<(u64, u64)>,
+    /// The last applied entry that had a time.
+    pub timed: Option<Timed>,
     /// Facts for the simulator.
     pub facts: Vec<Fact>,
+}
+
+/// An applied entry that had a time. A snapshot counts as one.
+#[derive(Clone, Copy, Debug)]
+pub struct Timed {
+    /// The index of the entry.
+    pub index: u64,
+    /// The term of the entry.
+    pub term: u64,
+    /// Whether it is the last entry of a snapshot.
+    pub is_snapshot: bool,
 }
 
 impl<R, E> Default for GroupReady<R, E> {
@@ -191,6 +202,8 @@ pub struct Group<M: Machine> {
     has_observer: bool,
     /// On a follower: the last appends, the older one first.
     arrivals: [Arrival; 2],
+    /// The lowest index in any append since this replica was opened.
+    first_arrived: u64,
     /// Epoch, leader and term at the last call of [`Self::take_has_news`].
     reported: Option<(Epoch, ReplicaId, u64)>,
     growth: busy::Growth,
@@ -329,6 +342,7 @@ impl<M: Machine> Group<M> {
             reported_commit: 0,
             has_newcomer: false,
             arrivals: Default::default(),
+            first_arrived: u64::MAX,
             reported: None,
             growth: busy::Growth::default(),
             peers: Peers::default(),

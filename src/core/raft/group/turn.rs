@@ -143,7 +143,7 @@ impl<M: Machine> Group<M> {
             planted!(ApplyBehindSnapshot, let covered = 0);
             self.unapplied.skip(covered);
             self.install(ready.snapshot().clone(), batch, &mut out)?;
-            out.timed = Some((self.row.applied, self.row.applied_term));
+            out.timed = Some(Timed { index: self.row.applied, term: self.row.applied_term, is_snapshot: true });
         }
         if self.has_observer && (!ready.entries().is_empty() || !ready.snapshot().is_empty()) {
             let (term, index) = self.log_end();

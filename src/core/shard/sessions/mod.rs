@@ -42,7 +42,7 @@ pub(super) struct Sessions {
     floor: u64,
     /// The highest number that was ever executed.
     highest: u64,
-    /// The shard's time at the last pruning.
+    /// The shard's service time at the last pruning.
     pruned_at: u64,
     /// Whether a user has written in a session. Until then an anonymous write needs no scan.
     has_users: bool,

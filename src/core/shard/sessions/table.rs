@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::wire::{Judged, Sequence};
 
-/// A session expires after so many milliseconds of the shard's time without a write.
+/// A session expires after so many milliseconds of the shard's service time without a write.
 pub(super) const IDLE_MILLIS: u64 = 10 * 60_000;
 /// Entries at which a table is pruned. With about 60 bytes each, they fit into any frame beside a merged shard's rows.
 pub(super) const ENTRIES_MAX: u32 = 4096;
@@ -39,7 +39,7 @@ impl Owner {
 pub(super) struct Entry {
     /// No number up to this one is executed any more.
     pub number: u64,
-    /// The shard's time when the entry last changed.
+    /// The shard's service time when the entry last changed.
     pub time: u64,
     /// The hash of the write's id, and its result. A floor has none.
     pub result: Option<([u8; 16], Judged)>,

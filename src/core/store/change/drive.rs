@@ -126,7 +126,8 @@ impl Store {
             if budget.is_over() {
                 break;
             }
-            let time = self.features.ttls.time_for_followers(shard, &self.replicas, self.now);
+            let ttls = &self.features.ttls;
+            let time = ttls.knows_time(shard, &self.replicas).then(|| ttls.leader_time(shard, self.now));
             let end = self.replicas.descriptor(shard).map_or(&[][..], |shard| &shard.range.end);
             let advance = || self.features.merges.advance(shard, time, view, &mut budget, &mut context!(self));
             match self.readers.try_slice(Slice::Merges, (view, end, Frozen::BYTES_MAX), advance) {

@@ -156,11 +156,11 @@ impl Merges {
         due.map(|(shard, _)| *shard)
     }
 
-    /// Measures or sends the rows of a shard that is due. `time` is the shard's, as its leader counts it.
+    /// Measures or sends the rows of a shard that is due. `time` is the shard's, if its leader knows it yet.
     pub fn advance(
         &mut self,
         shard: ShardId,
-        time: u64,
+        time: Option<u64>,
         view: &View,
         budget: &mut Budget,
         cx: &mut Context,
@@ -195,9 +195,13 @@ impl Merges {
         if !machine.is_frozen() {
             return Ok(Advanced::Freeze { epoch_version: version, sums: machine.sums() });
         }
-        // TTLs go on while the shard is frozen.
-        let time = machine.time().max(time);
-        let right = Frozen { machine: machine.clone().at(time).pack_sessions(view)?.row().into(), rows };
+        let Some(time) = time else {
+            self.enter(shard, Stage::Pausing, cx.now);
+            return Ok(Advanced::Done);
+        };
+        let mut copy = machine.clone().pack_sessions(view)?;
+        copy.advance_frozen(time);
+        let right = Frozen { machine: copy.row().into(), rows };
         if KvMachine::of_frozen(&right).is_none() {
             return Err(EngineError::Damaged(format!("the rows of {shard} are not those that it has counted")));
         }

@@ -309,7 +309,7 @@ impl Store {
             let replica = self.erase(id, batch).replica();
             self.write_tombstone(id, replica, batch);
         }
-        let successor = KvMachine::new(shard.clone(), sums).at(machine.time()).with_fence_of(machine);
+        let successor = KvMachine::new(shard.clone(), sums).with_clock_of(machine).with_fence_of(machine);
         let successor = successor.with_tail_of(machine).after_sessions_of(machine);
         planted!(ReuseVersions, let successor = {
             let mut reusing = successor;

@@ -30,9 +30,9 @@ use crate::{
     planted,
     probe::probe,
     raft::{Group, Outcome, Refused},
-    shard::{Blocked, Command, Proposal, Reply, ShardView, Transacted, Unread},
+    shard::{Blocked, Command, Proposal, Reply, ShardView, Transacted, Unread, count_wait},
     threshold::{Threshold, threshold},
-    types::{ClusterVersion, Fact, KeyRange, Shard, ShardRoute, Stale},
+    types::{ClusterVersion, Fact, KeyRange, Shard, ShardId, ShardRoute, Stale},
     wire::{Answer, DataReply, DataRequest, Found, Op, RangeOp, Refusal, RefusalCause, TxnAnswer, Written},
 };
 
@@ -58,7 +58,8 @@ impl Store {
     }
 
     fn try_request(&mut self, request: Waiting, epoch_version: u64) -> Result<(), Refusal> {
-        let Waiting { ticket, shard, op, until, turn, .. } = request;
+        let Waiting { ticket, shard, mut op, since, until, turn } = request;
+        count_wait(&mut op, self.features.ttls.elapsed(since, self.now));
         let since = op.since();
         if since > self.newest_used {
             self.newest_used = since;
@@ -190,22 +191,19 @@ impl Store {
     fn propose_write(&mut self, request: Waiting, epoch_version: u64) -> Result<(), Refused> {
         let Waiting { ticket, shard, op, since, until, turn } = request;
         invariant!(!self.features.cuts.is_paused(), "{shard}: a write is proposed during the pause of a cut");
-        let proposal = Proposal { epoch_version, value_bytes_max: self.config.value_bytes_max as u64, time: 0 };
+        if matches!(op, Op::Range(_) | Op::Split { .. }) {
+            return self.propose_range(Waiting { ticket, shard, op, since, until, turn }, epoch_version);
+        }
+        if let Op::Write(write) = &op
+            && let Some(due) = self.features.ttls.expiry_before(shard, write, &context!(self))?
+        {
+            self.propose_removal(shard, vec![(write.key.clone(), due)]);
+        }
+        let time = self.time_for(shard, &op)?;
+        let proposal = Proposal { epoch_version, value_bytes_max: self.config.value_bytes_max as u64, time };
         let command = match op {
-            Op::Write(write) => {
-                if let Some(due) = self.features.ttls.expiry_before(shard, &write, &context!(self))? {
-                    self.propose_removal(shard, vec![(write.key.clone(), due)]);
-                }
-                let time = if write.needs_time() { self.features.ttls.shard_time(shard, &context!(self)) } else { 0 };
-                Command::Write(write, Proposal { time, ..proposal })
-            }
-            Op::Txn(op) => {
-                let time = self.features.ttls.transaction_time(shard, &op, &context!(self))?;
-                Command::Txn(op, Proposal { time, ..proposal })
-            }
-            Op::Range(_) | Op::Split { .. } => {
-                return self.propose_range(Waiting { ticket, shard, op, since, until, turn }, epoch_version);
-            }
+            Op::Write(write) => Command::Write(write, proposal),
+            Op::Txn(op) => Command::Txn(op, proposal),
             _ => unreachable!("only these are proposed"),
         };
         let token = self.tokens.issue();
@@ -228,6 +226,11 @@ impl Store {
         self.features.activity.count(shard, &op);
         self.waiting.insert(token, Waiting { ticket, shard, op, since, until, turn });
         Ok(())
+    }
+
+    /// The time in the command of `op`; zero if it needs none.
+    fn time_for(&mut self, shard: ShardId, op: &Op) -> Result<u64, Refused> {
+        if self.features.ttls.needs_time(shard, op) { self.time_for_proposal(shard) } else { Ok(0) }
     }
 
     fn begin_read(&mut self, request: Waiting) -> Result<(), Refused> {
@@ -276,6 +279,7 @@ impl Store {
             let (shard, proposer) = self.tokens.take(token)?;
             match proposer {
                 Proposer::Expiry => self.features.ttls.outcome(shard, token, &outcome, &context!(self)),
+                Proposer::Clock => self.features.ttls.clock_outcome(shard, &outcome),
                 Proposer::Split => self.features.splits.outcome(shard, token, &outcome, &mut context!(self)),
                 Proposer::Freeze => self.features.merges.outcome(shard, token, &outcome, &mut context!(self)),
                 Proposer::Sweep => self.is_sweep_due |= matches!(outcome, Outcome::Applied(_)),

@@ -12,7 +12,7 @@ use crate::{
     probe::probe,
     raft::Refused,
     shard::{Command, KvMachine},
-    store::{Store, feature::context, tokens::Proposer},
+    store::{Store, tokens::Proposer},
     threshold::{Threshold, threshold},
     types::{KeyRange, ShardId},
     wire::{Op, RangeAnswer, RangeOp, TxnOp},
@@ -45,10 +45,9 @@ impl Store {
         let op = if let Op::Range(op) = &request.op { Some(&**op) } else { None };
         let command = match op {
             None => Command::Pin { epoch_version },
-            Some(RangeOp::Absorb { right, .. }) => Command::Absorb {
-                time: self.features.ttls.absorb_time(shard, right, &context!(self))?,
-                right: Box::new(right.clone()),
-            },
+            Some(RangeOp::Absorb { right, .. }) => {
+                Command::Absorb { time: self.time_for(shard, &request.op)?, right: Box::new(right.clone()) }
+            }
             Some(RangeOp::Delete(range)) => match self.deletable(shard, range) {
                 Deletable::Range(range) => Command::DeleteRange { epoch_version, range },
                 Deletable::Locked => {

@@ -1,16 +1,53 @@
 //! The store's side of TTLs: it proposes the removals that [`super::Ttls`] finds due.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 
 use super::{SLICE_BYTES, entry_bytes, known::KEY_BYTES};
 use crate::{
     engine::{EngineError, View},
-    raft::Group,
+    raft::{Group, Refused},
+    shard::Command,
     store::{Store, budget::Budget, feature::context, readers::job::Slice, tokens::Proposer},
-    types::ShardId,
+    types::{ClusterVersion, Instant, ShardId},
 };
 
 impl Store {
+    /// Tells the store the node's wall clock at `now`, and the length of the stall that `now` has left out since the
+    /// last call, if there was one.
+    pub fn set_clocks(&mut self, now: Instant, unix_time: Duration, stall: Duration) {
+        self.features.ttls.wall_clocks.hear(self.id, unix_time.as_millis() as u64, now);
+        if !stall.is_zero() {
+            self.features.ttls.count_stall(stall, now);
+        }
+    }
+
+    /// The time for a command that is proposed in `shard` right after this call. Every such time comes from here, since
+    /// the leader may have to log its clock first.
+    pub(in crate::store) fn time_for_proposal(&mut self, shard: ShardId) -> Result<u64, Refused> {
+        if !self.replicas.group(shard).is_some_and(Group::leads) {
+            // The group refuses the proposal itself, which also wakes it.
+            return Ok(1);
+        }
+        if !self.features.ttls.knows_time(shard, &self.replicas) {
+            return Err(Refused::Transferring);
+        }
+        self.log_clock(shard, true)?;
+        Ok(self.features.ttls.shard_time(shard, &context!(self)))
+    }
+
+    fn log_clock(&mut self, shard: ShardId, precedes_time: bool) -> Result<(), Refused> {
+        if self.cluster_version < ClusterVersion::SAFE_DEFAULTS {
+            return Ok(());
+        }
+        if let Some(command) = self.features.ttls.clock_command(shard, precedes_time, &context!(self)) {
+            self.try_propose(shard, &command, Proposer::Clock)?;
+            self.features.ttls.clock_proposed(shard);
+        }
+        Ok(())
+    }
+
     /// Goes on with the scans for TTLs, and removes expired keys.
     pub(in crate::store) fn work_on_ttls(&mut self, view: &View) -> Result<(), EngineError> {
         let mut budget = Budget::of_bytes(SLICE_BYTES.get());
@@ -38,7 +75,17 @@ impl Store {
     }
 
     pub(in crate::store) fn tick_ttls(&mut self) {
+        let may_propose = !self.has_no_space_for_entries() && !self.features.cuts.is_paused();
+        self.features.ttls.wall_clocks.tick(self.config.group.election_ticks);
+        if self.is_disk_full() {
+            self.features.ttls.note_outage();
+        }
         for shard in self.features.ttls.tick(self.now) {
+            self.features.ttls.close_gap(shard, &context!(self));
+            if may_propose && self.features.ttls.knows_time(shard, &self.replicas) {
+                // The next tick tries again.
+                let _ = self.log_clock(shard, false);
+            }
             self.remove_expired_of(shard);
         }
     }
@@ -51,7 +98,7 @@ impl Store {
         }
         for shard in self.features.ttls.tick(self.now) {
             if self.features.ttls.may_show_overdue(shard, self.now, &self.replicas)
-                && self.replicas.group(shard).is_some_and(Group::has_applied_own_term)
+                && self.features.ttls.knows_time(shard, &self.replicas)
                 && !self.is_merging(shard)
             {
                 self.remove_expired_of(shard);
@@ -63,7 +110,8 @@ impl Store {
     fn remove_expired_of(&mut self, shard: ShardId) {
         let may_propose =
             !self.has_no_space_for_entries() && !self.features.cuts.is_paused() && !self.is_merging(shard);
-        let group = self.replicas.group_mut(shard).filter(|group| group.has_applied_own_term() && may_propose);
+        let knows_time = self.features.ttls.knows_time(shard, &self.replicas);
+        let group = self.replicas.group_mut(shard).filter(|_| knows_time && may_propose);
         let has_newcomer = group.map(Group::take_has_newcomer);
         let Some(plan) = self.features.ttls.plan(shard, has_newcomer, &context!(self)) else { return };
         if let Some(keys) = plan.removal {
@@ -76,8 +124,12 @@ impl Store {
 
     /// Proposes to remove those of these keys that have expired by now. False if the proposal is refused.
     pub(in crate::store) fn propose_removal(&mut self, shard: ShardId, keys: Vec<(Bytes, u64)>) -> bool {
-        let Some(command) = self.features.ttls.command(shard, &keys, &context!(self)) else { return false };
-        let token = self.propose(shard, &command, Proposer::Expiry);
+        let Some(machine) = self.replicas.led_machine(shard) else { return false };
+        let epoch_version = machine.shard().epoch.version;
+        let token = self.time_for_proposal(shard).ok().and_then(|time| {
+            let keys = keys.iter().map(|(key, _)| key.clone()).collect();
+            self.propose(shard, &Command::Expire { epoch_version, time, keys }, Proposer::Expiry)
+        });
         self.features.ttls.proposed(shard, token, keys);
         token.is_some()
     }

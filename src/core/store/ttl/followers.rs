@@ -9,7 +9,6 @@ use raft::eraftpb::{Message, MessageType};
 
 use super::Ttls;
 use crate::{
-    raft::Group,
     store::{feature::Context, lifecycle::replica::Replicas},
     types::{Instant, ShardId},
 };
@@ -30,10 +29,9 @@ impl Ttls {
         }
     }
 
-    /// Zero until the entries of earlier leaders are applied, since they may set the clock back.
+    /// Zero unless this store [knows the time](Self::knows_time) of `shard`.
     pub fn time_for_followers(&self, shard: ShardId, replicas: &Replicas, now: Instant) -> u64 {
-        let is_settled = replicas.group(shard).is_some_and(Group::has_applied_own_term);
-        let clock = self.clocks.get(&shard).copied().filter(|_| is_settled);
+        let clock = self.clocks.get(&shard).copied().filter(|_| self.knows_time(shard, replicas));
         clock.map_or(0, |mut clock| clock.at(now))
     }
 }

@@ -1,7 +1,7 @@
 //! Keys with a TTL. The leader of a shard proposes to remove each key when its TTL is over. A removal
 //! is an entry of the log like any write, so all replicas and readers agree on it. [`clock`] counts the time of a
-//! shard, [`followers`] brings the leader's time to a follower's reads, and [`requests`] keeps requests from finding a
-//! key that is not removed yet.
+//! shard, and [`offsets`] carries it over stops. [`followers`] brings the leader's time to a follower's reads, and
+//! [`requests`] keeps requests from finding a key that is not removed yet.
 //!
 //! Invariant: the leader knows the next keys that expire. After its election it walks over the rows that have a TTL, a
 //! lock or a write id, in slices, and again when it has removed the keys that it knew (workload `ttls`). The engine
@@ -11,15 +11,18 @@ mod clock;
 mod drive;
 mod followers;
 mod known;
+mod offsets;
 mod requests;
+mod wall_clocks;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
 use self::{
-    clock::{Clock, applied_time},
+    clock::{Clock, Stall, applied_time},
     known::{KNOWN_BYTES, Known},
+    wall_clocks::WallClocks,
 };
 use super::{
     StoreConfig,
@@ -35,7 +38,7 @@ use crate::{
     planted,
     probe::probe,
     raft::{Group, Outcome},
-    shard::{Command, Head, KvMachine, OVERDUE_MILLIS, Reply},
+    shard::{Head, KvMachine, OVERDUE_MILLIS, Reply},
     threshold::{Threshold, threshold},
     types::{Instant, KeyRange, ShardId},
     wire::LockOwner,
@@ -50,7 +53,7 @@ const KNOWN_MIN: usize = 1024;
 /// Keys that are known of one shard at most. In a server only the memory limits them.
 const KNOWN_MAX: Threshold<usize> = threshold!("known-expiries", usize::MAX);
 /// The leader writes the time down after so many milliseconds without another entry that has one. A shard loses that
-/// much at most if all its replicas restart.
+/// much at most if all its replicas restart, and the wall clocks cannot measure the stop.
 const TIME_MAX: Threshold<u64> = threshold!("shard-time-millis", 60_000);
 /// A shard proposes no further batch while so many keys are being removed, so that many expiries do not fill its turns.
 const REMOVING_MAX: Threshold<usize> = threshold!("expiring-keys", 128);
@@ -64,6 +67,12 @@ fn entry_bytes(config: &StoreConfig) -> usize {
 struct Expiries {
     /// The term of the leader.
     term: u64,
+    /// When this store noticed that term.
+    since: Instant,
+    /// Whether the shard may have been unable to take writes since the last time in its log. Each term begins so.
+    has_had_outage: bool,
+    /// The number of pending `SetClock` proposals.
+    logging_clock: usize,
     /// The time of the shard at the last call of [`Ttls::expiries`].
     time: u64,
     known: Known,
@@ -78,12 +87,15 @@ struct Expiries {
 }
 
 impl Expiries {
-    fn new(group: &Group<KvMachine>, machine: &KvMachine) -> Expiries {
+    fn new(group: &Group<KvMachine>, machine: &KvMachine, now: Instant) -> Expiries {
         // At time zero no key had a TTL, if the entries of all earlier leaders are applied.
         let must_walk = machine.time() > 0 || !group.has_applied_own_term();
         probe!(Ttls, machine.time() > 0, "a new leader goes on with the time of its shard");
         Expiries {
             term: group.leadership().1,
+            since: now,
+            has_had_outage: true,
+            logging_clock: 0,
             time: 0,
             known: Known::default(),
             known_max: KNOWN_MIN,
@@ -136,16 +148,17 @@ impl Expiries {
         }
     }
 
-    /// Looks at the flagged rows before `end`, as many as the budget allows, and collects their locks. It moves `from`
+    /// Looks at the flagged rows of the shard, as many as the budget allows, and collects their locks. It moves `from`
     /// on to the next one, and says whether there is none.
     fn look(
         &mut self,
         view: &View,
         from: &mut Vec<u8>,
-        end: &[u8],
+        machine: &KvMachine,
         budget: &mut Budget,
         locks: &mut Vec<(Bytes, LockOwner)>,
     ) -> Result<bool, EngineError> {
+        let end = &machine.shard().range.end;
         let Flagged { keys, next, rows_seen, .. } = view.flagged_keys(from, end, budget.rows_left())?;
         let passed = rows_seen.saturating_sub(keys.len());
         for key in keys {
@@ -162,7 +175,7 @@ impl Expiries {
                 planted!(MissOldHolds, continue);
                 claim::report(|| Claim::Found(key.clone().into()));
                 locks.push((key.into(), lock.owner));
-            } else if let Some(due) = row.due() {
+            } else if let Some(due) = row.due(machine.outage_millis()) {
                 probe!(Ttls, "a leader finds a key with a lifetime on its walk");
                 claim::report(|| Claim::Found(key.clone().into()));
                 self.known.insert(key.into(), due, self.known_max);
@@ -195,6 +208,8 @@ pub(super) struct Ttls {
     paused: BTreeSet<ShardId>,
     /// Shards whose last proposal is done, and that may have more expired keys.
     next: BTreeSet<ShardId>,
+    pub wall_clocks: WallClocks,
+    last_stall: Option<Stall>,
 }
 
 impl Ttls {
@@ -211,12 +226,12 @@ impl Ttls {
             return None;
         };
         let keys = cx.config.requests_bytes_max / KNOWN_BYTES / (self.expiries.len() + 1);
-        let expiries = self.expiries.entry(shard).or_insert_with(|| Expiries::new(group, machine));
+        let expiries = self.expiries.entry(shard).or_insert_with(|| Expiries::new(group, machine, cx.now));
         if expiries.term != group.leadership().1 {
-            *expiries = Expiries::new(group, machine);
+            *expiries = Expiries::new(group, machine, cx.now);
         }
-        let clock = self.clocks.entry(shard).or_insert(Clock { since: cx.now, time: 1 });
-        planted!(OwnTime, *clock = Clock { since: Instant(1), time: 1 });
+        let clock = self.clocks.entry(shard).or_insert(Clock { since: cx.now, time: 1, has_gap: false });
+        planted!(OwnTime, *clock = Clock { since: Instant(1), time: 1, has_gap: false });
         expiries.time = clock.at(cx.now).max(machine.time());
         expiries.known_max = keys.max(KNOWN_MIN).min(KNOWN_MAX.get());
         Some((expiries, machine))
@@ -286,7 +301,7 @@ impl Ttls {
         }
         let must_pause = budget.is_over() || expiries.is_jammed();
         let rest = KeyRange { start: from.clone(), end: end.clone() };
-        let is_done = if must_pause { Ok(false) } else { expiries.look(view, &mut from, end, budget, locks) };
+        let is_done = if must_pause { Ok(false) } else { expiries.look(view, &mut from, machine, budget, locks) };
         claim::report(|| {
             let (_, applied) = cx.replicas.group(shard).expect("it leads").applied_end();
             let as_of = AsOf { shard, epoch: machine.shard().epoch, applied };
@@ -348,13 +363,6 @@ impl Ttls {
             self.walks.insert(shard, start);
         }
         Some(Plan { removal, has_overdue })
-    }
-
-    /// The command that removes those of `keys` that have expired by now, if this store leads `shard`.
-    fn command(&mut self, shard: ShardId, keys: &[(Bytes, u64)], cx: &Context) -> Option<Command> {
-        let (expiries, machine) = self.expiries(shard, cx)?;
-        let keys = keys.iter().map(|(key, _)| key.clone()).collect();
-        Some(Command::Expire { epoch_version: machine.shard().epoch.version, time: expiries.time, keys })
     }
 
     /// The removal of `keys` was proposed under `token`, or refused.

@@ -16,7 +16,7 @@ use crate::{
         requests::{read::Times, waiting::Waiting},
     },
     types::{Instant, ShardId},
-    wire::{Frozen, Op, TxnOp, Write},
+    wire::{Op, RangeOp, Ttl, TxnOp, Write},
 };
 
 impl Ttls {
@@ -27,7 +27,7 @@ impl Ttls {
         if !write.needs_time() && (write.is_blind() || !self.clocks.contains_key(&shard)) {
             return Ok(None);
         }
-        if cx.replicas.group(shard).is_some_and(|group| group.leads() && !group.has_applied_own_term()) {
+        if cx.replicas.group(shard).is_some_and(Group::leads) && !self.knows_time(shard, cx.replicas) {
             probe!(Ttls, "a write needs the time of a leader that has not applied its term yet");
             return Err(Refused::Transferring);
         }
@@ -43,29 +43,21 @@ impl Ttls {
         Ok(due)
     }
 
-    /// The time for a command of a transaction, which removes expired keys itself. A lock request always gets a time:
-    /// only the leaders of shards with a time walk over their rows, and so find the locks of earlier leaders.
-    pub fn transaction_time(&mut self, shard: ShardId, op: &TxnOp, cx: &Context) -> Result<u64, Refused> {
-        if matches!(op, TxnOp::Run(program, None) | TxnOp::RunSteps(program) if !program.needs_time())
-            && !self.has_clock(shard)
-        {
-            return Ok(0);
+    /// Whether the command of `op` needs the time of `shard`.
+    pub fn needs_time(&self, shard: ShardId, op: &Op) -> bool {
+        match op {
+            // A watch reports the time that a kept TTL has left.
+            Op::Write(write) => write.needs_time() || write.ttl == Ttl::Keep && self.has_clock(shard),
+            // A transaction removes expired keys itself. A lock request always gets a time: only the leaders of shards
+            // with a time walk over their rows, and so find the locks of earlier leaders.
+            Op::Txn(op) => {
+                !matches!(&**op, TxnOp::Run(program, None) | TxnOp::RunSteps(program) if !program.needs_time())
+                    || self.has_clock(shard)
+            }
+            Op::Range(op) => matches!(&**op, RangeOp::Absorb { right, .. }
+                if KvMachine::decode(&right.machine).is_ok_and(|right| right.time() > 0)),
+            _ => false,
         }
-        if cx.replicas.group(shard).is_some_and(|group| group.leads() && !group.has_applied_own_term()) {
-            return Err(Refused::Transferring);
-        }
-        Ok(self.shard_time(shard, cx))
-    }
-
-    /// The time for an `Absorb` of `right`. The times in its rows need one.
-    pub fn absorb_time(&mut self, shard: ShardId, right: &Frozen, cx: &Context) -> Result<u64, Refused> {
-        if KvMachine::decode(&right.machine).is_ok_and(|right| right.time() == 0) {
-            return Ok(0);
-        }
-        if cx.replicas.group(shard).is_some_and(|group| group.leads() && !group.has_applied_own_term()) {
-            return Err(Refused::Transferring);
-        }
-        Ok(self.shard_time(shard, cx))
     }
 
     /// The time of a shard that this store leads; zero if it has none.
@@ -88,7 +80,8 @@ impl Ttls {
 
     /// Whether a view of all that `shard` has applied may show a key that was overdue when a cut `arrived`.
     pub fn may_show_overdue(&self, shard: ShardId, arrived: Instant, replicas: &Replicas) -> bool {
-        applied_time(shard, replicas).is_some_and(|time| time < self.time_for_view(shard, arrived, replicas))
+        let is_behind = |time| time < self.time_for_view(shard, arrived, replicas);
+        self.has_gap(shard) || applied_time(shard, replicas).is_some_and(is_behind)
     }
 
     /// The times of its shard for `read`. On a follower, `leader_time` came with the read index.
@@ -105,6 +98,11 @@ impl Ttls {
         let Some(mut clock) = self.clocks.get(&shard).copied() else { return Times::default() };
         let leader_time = leader_time();
         let leads = replicas.group(shard).is_some_and(Group::leads);
+        if clock.has_gap && leader_time.is_none() {
+            // Any key with a TTL may have expired during the gap, so a read that finds one is tried again.
+            let logged_min = if matches!(read.op, Op::Export { .. }) { u64::MAX } else { 0 };
+            return Times { now: None, overdue: u64::MAX, logged_min };
+        }
         let now = if leads { Some(clock.at(now)) } else { leader_time };
         let overdue = clock.at(arrived).max(leader_time.unwrap_or(0)).saturating_sub(OVERDUE_MILLIS);
         // A full disk takes no removal, and its leader still serves reads.

@@ -66,7 +66,7 @@ pub struct RealEnv {
 
 #[derive(Debug)]
 struct Inner {
-    start: std::time::Instant,
+    start: Duration,
     runtime: Handle,
     disk: RealDisk,
     names: Names<Vec<SocketAddr>>,
@@ -103,7 +103,7 @@ impl RealEnv {
     #[doc(hidden)]
     pub fn of_node(links: Option<Links>, tls: Option<Tls>, filter: Option<Arc<dyn CallerFilter>>) -> Self {
         let runtime = Handle::current();
-        let (disk, start) = (RealDisk::new(runtime.clone()), std::time::Instant::now());
+        let (disk, start) = (RealDisk::new(runtime.clone()), uptime());
         let (panicked, has_panicked) = (OnceLock::new(), Raise::new());
         Self {
             inner: Arc::new(Inner {
@@ -165,7 +165,7 @@ impl Env for RealEnv {
     }
 
     fn now(&self) -> Instant {
-        Instant::default() + self.inner.start.elapsed()
+        Instant::default() + (uptime() - self.inner.start)
     }
 
     fn unix_time(&self) -> Duration {
@@ -274,6 +274,15 @@ impl Env for RealEnv {
     async fn network(&self, setup: NetworkSetup) -> io::Result<(Self::Network, mpsc::Receiver<NetworkEvent>)> {
         StreamNetwork::start(self.clone(), setup).await
     }
+}
+
+/// The monotonic clock that goes on while the machine sleeps, which that of the standard library does not.
+fn uptime() -> Duration {
+    #[cfg(target_os = "linux")]
+    let clock = rustix::time::ClockId::Boottime;
+    #[cfg(not(target_os = "linux"))]
+    let clock = rustix::time::ClockId::Monotonic;
+    rustix::time::clock_gettime(clock).try_into().unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -60,6 +60,8 @@ pub(in crate::node) trait Driven: Send + 'static {
     }
     /// Subtracts the time that the input has spent in the inbox, until `clock`, from its timeout.
     fn deduct_wait(_: &mut Self::Input, _clock: Instant) {}
+    /// The wall clock shows `unix_time` at `now`. The machine's time has just left out a stall of this length.
+    fn set_clocks(&mut self, _now: Instant, _unix_time: Duration, _stall: Duration) {}
     fn step(&mut self, now: Instant, input: Self::Input);
     fn has_work(&self) -> bool;
     fn ready(&mut self, batch: &mut Batch) -> Result<Turn<Self::Send>, EngineError>;
@@ -183,7 +185,8 @@ impl<E: Env, M: Driven, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
         probe!(Commits, waits && is_flush_behind, "the rows of a snapshot or of garbage wait for a flush");
         probe!(Commits, waits && !is_flush_behind, "the rows of a snapshot or of garbage give way to clients");
         let lag = self.engine.flush_lag();
-        let released = self.machine.throttle_writes(self.steady.at(clock), lag);
+        let now = self.machine_time(clock);
+        let released = self.machine.throttle_writes(now, lag);
         self.setup.metrics.throttled_writes(released as u64);
         let glance = self.machine.has_throttled_writes().then(|| clock + FLUSH_GLANCE);
         let end = pause.filter(|_| waits).into_iter().chain(glance).fold(self.next_tick, Instant::min);
@@ -212,11 +215,20 @@ impl<E: Env, M: Driven, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
             // Each input has a time of its own: the TTL of a key must not begin before its request came.
             let clock = self.env.now();
             M::deduct_wait(&mut input, clock);
-            self.machine.step(self.steady.at(clock), input);
+            let now = self.machine_time(clock);
+            self.machine.step(now, input);
         }
         self.work.inputs += count as u64;
         self.work.bytes += bytes as u64;
         true
+    }
+
+    /// The machine's time when the monotonic clock shows `clock`. It leaves out most of a stall, which the machine
+    /// learns of separately, since TTLs must count it.
+    fn machine_time(&mut self, clock: Instant) -> Instant {
+        let (now, stall) = self.steady.at(clock);
+        self.machine.set_clocks(now, self.env.unix_time(), stall);
+        now
     }
 
     /// All that is due after the inputs.
@@ -274,7 +286,8 @@ impl<E: Env, M: Driven, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
         self.view = None;
         // The flush may have failed, and there may be no commit that would notice it.
         self.engine.check().inspect_err(|error| self.failed(error))?;
-        self.machine.step(self.steady.at(clock), M::tick());
+        let now = self.machine_time(clock);
+        self.machine.step(now, M::tick());
         if let Some(slack) = self.setup.flush.look(&self.env, &self.engine, self.machine.live_bytes()) {
             self.machine.set_slack(slack, self.engine.flush_bytes(self.setup.disk_reserve));
         }
@@ -372,7 +385,10 @@ impl<E: Env, M: Driven, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
     /// Gives the machine the disk's free space after a write.
     async fn take_space(&mut self, space: Option<Space>) -> Result<(), EngineError> {
         let Some(space) = space else { return Ok(()) };
-        M::space(space).into_iter().for_each(|input| self.machine.step(self.steady.at(self.env.now()), input));
+        if let Some(input) = M::space(space) {
+            let now = self.machine_time(self.env.now());
+            self.machine.step(now, input);
+        }
         // While the disk is short, rows are flushed early, because redb reuses the pages of deleted rows only after a
         // flush. Below half of the reserve the store refuses deletions too, so a flush would only use up pages.
         let reserve = self.setup.disk_reserve;

@@ -230,7 +230,12 @@ impl<E: Env> Dispatcher<E> {
             }
             (Channel::Raft | Channel::Bulk, Body::Alive { without }) => {
                 addresses::ask_if_unknown(&self.context, sender.identity, &via);
-                self.store.send(store::Input::Alive { store: sender.identity.store, without });
+                self.store.send(store::Input::Alive { store: sender.identity.store, without, wall_clock: None });
+            }
+            (Channel::Raft, Body::AliveAt { without, unix_millis }) => {
+                addresses::ask_if_unknown(&self.context, sender.identity, &via);
+                let wall_clock = Some(unix_millis);
+                self.store.send(store::Input::Alive { store: sender.identity.store, without, wall_clock });
             }
             (Channel::Raft, Body::Fullness(fullness)) => {
                 self.store.send(store::Input::Fullness(sender.identity.store, fullness));
@@ -269,6 +274,7 @@ impl<E: Env> Dispatcher<E> {
             | Request::Traffic
             | Request::Top
             | Request::ShardLoad
+            | Request::WallClock
             | Request::Telemetry(_)
             | Request::KnowsIssuer(_)
             | Request::KnowsPolicy(_)
@@ -345,6 +351,9 @@ impl<E: Env> Dispatcher<E> {
             }
             (Channel::Client, Request::Traffic) => {
                 self.context.network.reply(&via, Body::Response { call, response: self.checkups.traffic() });
+            }
+            (Channel::Client, Request::WallClock) => {
+                self.context.network.reply(&via, Body::Response { call, response: self.wall_clock() });
             }
             (Channel::Client, Request::Top) => {
                 self.context.network.reply(&via, Body::Response { call, response: self.checkups.top() });
@@ -446,6 +455,10 @@ impl<E: Env> Dispatcher<E> {
         Response::KnowsIssuer(self.watches.knows_issuer(Issuer(issuer)))
     }
 
+    fn wall_clock(&self) -> Response {
+        Response::WallClock(self.context.identity.get().store, self.context.env.unix_time().as_millis() as u64)
+    }
+
     fn inventory(&self) -> Response {
         Response::Inventory(Box::new(self.context.router.inventory(self.users.policy())))
     }
@@ -468,6 +481,7 @@ impl<E: Env> Dispatcher<E> {
             Request::Etcd(_) | Request::Restore(_) => drop(reply.send(Response::NotForwarded)),
             Request::Inventory => drop(reply.send(self.inventory())),
             Request::Traffic => drop(reply.send(self.checkups.traffic())),
+            Request::WallClock => drop(reply.send(self.wall_clock())),
             Request::Top => drop(reply.send(self.checkups.top())),
             Request::ShardLoad => drop(reply.send(self.checkups.shard_load())),
             Request::Telemetry(cursor) => drop(reply.send(sampler::page(&self.context, &cursor))),

@@ -106,7 +106,13 @@ impl<E: Env> Outbox<E> {
             Send::AskMembership(asks) => drop(self.asks.try_send(Ask::Membership(asks))),
             Send::AskSplitIds { shard, replicas } => drop(self.asks.try_send(Ask::SplitIds { shard, replicas })),
             Send::Removed { to, removal } => self.send_to_store(Channel::Raft, to, Body::Removed(removal)),
-            Send::Alive { to, without } => self.send_to_store(Channel::Raft, to, Body::Alive { without }),
+            Send::Alive { to, without, wall_clock } => {
+                let body = match wall_clock {
+                    Some(unix_millis) => Body::AliveAt { without, unix_millis },
+                    None => Body::Alive { without },
+                };
+                self.send_to_store(Channel::Raft, to, body);
+            }
             Send::Fullness { to, fullness } => self.send_to_store(Channel::Raft, to, Body::Fullness(fullness)),
             Send::Confirm { to, confirmations } => self.send_to_store(Channel::Raft, to, Body::Confirm(confirmations)),
             Send::Read(job) => self.readers.begin(job),

@@ -11,6 +11,7 @@ use crate::{
         context::Context,
         driver::mailbox::{ReplyTo, StoreMailbox},
     },
+    shard::count_wait,
     store::{Input, Ticket},
     types::ShardId,
     wire::{Answer, Frozen, Poll, RangeAnswer, RangeOp, Response},
@@ -26,10 +27,13 @@ pub(super) fn absorb<E: Env>(
     only_asks: bool,
 ) {
     let (own, store, mut via) = (context.clone(), store.clone(), key_before(start));
+    let stamped = context.env.now();
     context.env.spawn("merge a shard", async move {
         buggify!(E, SplitsAndMerges, "merge-late");
         let answer = loop {
-            match own.router.send(RangeOp::Absorb { via, right: right.clone(), only_asks }.into()).await {
+            let mut op = RangeOp::Absorb { via, right: right.clone(), only_asks }.into();
+            count_wait(&mut op, own.env.now().since(stamped));
+            match own.router.send(op).await {
                 Ok(Answer::Range(RangeAnswer::Next(further))) => via = further,
                 Ok(Answer::Range(answer)) => break Some(answer),
                 Ok(_) | Err(_) => break None,

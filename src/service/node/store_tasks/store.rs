@@ -1,6 +1,6 @@
 //! The task of the store.
 
-use std::{future::poll_fn, pin::pin, sync::Arc};
+use std::{future::poll_fn, pin::pin, sync::Arc, time::Duration};
 
 use tokio::sync::mpsc;
 
@@ -151,6 +151,10 @@ impl Driven for Store {
 
     fn deduct_wait(input: &mut Input, clock: Instant) {
         input.deduct_wait(clock);
+    }
+
+    fn set_clocks(&mut self, now: Instant, unix_time: Duration, stall: Duration) {
+        Store::set_clocks(self, now, unix_time, stall);
     }
 
     fn step(&mut self, now: Instant, input: Input) {

@@ -53,7 +53,7 @@ fn shown(words: &[Bytes]) -> String {
 impl<G: Cluster> Lane<G> {
     pub async fn speak_redis(&mut self, keys: &Keys) {
         let asked = self.now();
-        let wants_time = self.rng.chance(0.25);
+        let wants_time = self.rng.chance(0.25) && !self.client.has_wall_clock_steps;
         let (mut connection, time) = match self.open(wants_time).await {
             Ok(opened) => opened,
             Err(why) => {

@@ -4,13 +4,18 @@
 mod ageing;
 mod lease;
 mod lock;
+mod outage;
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use matrixkv::{probe::Area, types::ClusterVersion};
+use matrixkv::{
+    probe::Area,
+    types::{ClusterVersion, Rng},
+};
 
+pub use self::outage::Outage;
 use super::{
     family::{Family, Workload},
     phases::{Phase, Phases},
@@ -25,7 +30,7 @@ use crate::{
     },
     cluster::{Cluster, probe::eventually},
     fault::witness_keys,
-    knobs::{Clients, thresholds::FIRST_AGE},
+    knobs::{Clients, pick, thresholds::FIRST_AGE},
     plan::Plan,
     world::World,
 };
@@ -40,6 +45,9 @@ pub struct Ttls {
     /// Whether a run with at most one fault continues for twelve simulated minutes with a single client, to check long
     /// TTLs and the expiry of write ids.
     pub ages: bool,
+    /// The outage that follows when the cluster has settled, to check TTLs and retries across it: `none`, `stop-all`,
+    /// `stop-majority`, `freeze-all` or `merge-in-election`.
+    pub outage: Outage,
 }
 
 impl Workload for Ttls {
@@ -51,7 +59,7 @@ impl Workload for Ttls {
                 knobs.workloads.insert(Clients::Leases);
                 // Minutes are cheap where shards are few and quiet.
                 let is_cheap = knobs.shard_capacity > 1024 && knobs.quiet_after_ticks > 0 && knobs.shards <= 2;
-                knobs.set(Ttls { ages: is_cheap && rng.chance(0.6) });
+                knobs.set(Ttls { ages: is_cheap && rng.chance(0.6), ..knobs.get() });
             }
         },
         faults: &[
@@ -62,9 +70,15 @@ impl Workload for Ttls {
             "add-replica",
             "clock-jump",
             "clock-freeze",
+            "wall-clock-step",
         ],
         areas: &[Area::Ttls, Area::Writes],
     }];
+
+    fn draw(rng: &mut Rng) -> Self {
+        let outages = [Outage::StopAll, Outage::StopMajority, Outage::FreezeAll, Outage::MergeInElection];
+        Ttls { ages: false, outage: if rng.chance(0.3) { pick(rng, &outages) } else { Outage::None } }
+    }
 
     fn clients<G: Cluster>(&self, cluster: &G, plan: &Plan) -> Vec<Job> {
         asking(cluster, plan, (Clients::Leases, lease::pause_max(cluster.knobs())), lease::askers(cluster.knobs()))
@@ -75,7 +89,7 @@ impl Workload for Ttls {
     }
 
     async fn simulate(self, world: World, plan: Plan, phases: Phases) {
-        let (record, number) = (world.record(), world.knobs().clients);
+        let record = world.record();
         phases.wait_for(Phase::Healed).await;
         // The shards of a cluster that begins old have counted years before the run.
         let begins_old = world.knobs().thresholds.contains_key(FIRST_AGE);
@@ -89,9 +103,18 @@ impl Workload for Ttls {
         })
         .await;
         phases.wait_for(Phase::Read).await;
-        if !record.observer.model().is_calm_since(world.now()) {
-            return;
+        if record.observer.model().is_calm_since(world.now()) {
+            self.watch_calm_cluster(&world).await;
         }
+        phases.wait_for(Phase::Commands).await;
+        outage::check(&world, &plan, self.outage).await;
+    }
+}
+
+impl Ttls {
+    async fn watch_calm_cluster(self, world: &World) {
+        let record = world.record();
+        let number = world.knobs().clients;
         if world.knobs().workloads.contains(&Clients::Leases) {
             match world.spawn(number, lock::watch_locks(world.clone(), number)).await.unwrap_or_else(Err) {
                 Ok(()) => record.count("runs whose locks ended on time", 1),

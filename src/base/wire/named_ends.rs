@@ -1,0 +1,69 @@
+//! TTLs whose end a client has named. They travel as durations, because the wall clock of the node that received them
+//! decides, so each wait on the way must shorten them.
+
+use super::{Change, Effect, Program, Step, Ttl, TxnOp};
+
+impl Ttl {
+    /// Shortens a TTL with a named end by the milliseconds that its write has waited.
+    pub fn count_wait(&mut self, waited: u64) {
+        if let Ttl::Until { millis, .. } = self {
+            *millis = millis.saturating_sub(waited).max(1);
+        }
+    }
+}
+
+impl Program {
+    /// Applies [`Ttl::count_wait`] to all steps.
+    pub fn count_wait(&mut self, waited: u64) {
+        for step in self.then.iter_mut().chain(&mut self.otherwise) {
+            if let Step::Write(_, _, ttl) = step {
+                ttl.count_wait(waited);
+            }
+        }
+    }
+}
+
+impl Change {
+    /// Applies [`Ttl::count_wait`].
+    pub fn count_wait(&mut self, waited: u64) {
+        if let Change::Put(_, ttl) | Change::Keep(ttl) = self {
+            ttl.count_wait(waited);
+        }
+    }
+}
+
+impl TxnOp {
+    /// Whether [`Self::count_wait`] would change it.
+    pub fn has_named_end(&self) -> bool {
+        let in_effect = |effect: &Option<Effect>| {
+            let change = effect.as_ref().and_then(|effect| effect.change.as_ref());
+            matches!(change, Some(Change::Put(_, Ttl::Until { .. }) | Change::Keep(Ttl::Until { .. })))
+        };
+        match self {
+            TxnOp::Decide(_, keys) | TxnOp::Settle(_, keys) => keys.iter().any(|(_, effect)| in_effect(effect)),
+            TxnOp::SettleMany(keys) => keys.iter().any(|(_, (_, effect))| in_effect(effect)),
+            _ => self.program().is_some_and(|program| {
+                program.steps().any(|step| matches!(step, Step::Write(_, _, Ttl::Until { .. })))
+            }),
+        }
+    }
+
+    /// Applies [`Ttl::count_wait`] to all its writes.
+    pub fn count_wait(&mut self, waited: u64) {
+        let in_effect = |effect: &mut Option<Effect>| {
+            if let Some(Effect { change: Some(change), .. }) = effect {
+                change.count_wait(waited);
+            }
+        };
+        match self {
+            TxnOp::Run(program, _) | TxnOp::RunSteps(program) | TxnOp::Commit(_, program, _) => {
+                program.count_wait(waited);
+            }
+            TxnOp::Decide(_, keys) | TxnOp::Settle(_, keys) => {
+                keys.iter_mut().for_each(|(_, effect)| in_effect(effect))
+            }
+            TxnOp::SettleMany(keys) => keys.iter_mut().for_each(|(_, (_, effect))| in_effect(effect)),
+            TxnOp::Look(_) | TxnOp::Lock(_) | TxnOp::Resolve(_) | TxnOp::Forget(_) | TxnOp::Inquire(..) => {}
+        }
+    }
+}

@@ -1,0 +1,177 @@
+//! The replicated state that relates a shard's time to wall clocks and to outages.
+//!
+//! A shard's time runs on monotonic clocks, which cannot measure a stop. So the leader logs the difference between the
+//! voters' wall clocks and the shard's time, and a leader that has been down catches up by it (`store::ttl::clock`).
+//!
+//! Write ids and client sessions age by the *service time*, which is the shard's time without its outages. A client
+//! cannot retry during an outage, so its ten minutes must not run out then.
+
+use serde::{Deserialize, Serialize};
+
+use super::{KvMachine, Reply};
+use crate::planted;
+
+/// The leader logs the offsets again when one has moved by more than so many milliseconds. The logged offsets may thus
+/// be wrong by that much, and whoever converts a time by them errs on the late side by the same amount.
+const SLACK_MILLIS: i64 = 1000;
+
+/// Two order statistics of the wall clocks of a shard's voters, in Unix milliseconds. If a majority of the clocks is
+/// right, the true time lies between them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WallTime {
+    /// The highest time that a majority has reached.
+    pub earliest: u64,
+    /// The lowest time that a majority has not passed.
+    pub latest: u64,
+}
+
+impl WallTime {
+    /// The bounds by these `clocks` of some of `voters` nodes; `None` if they are no majority.
+    pub fn of_majority(clocks: &mut [u64], voters: usize) -> Option<WallTime> {
+        let majority = voters / 2 + 1;
+        let surplus = clocks.len().checked_sub(majority)?;
+        clocks.sort_unstable();
+        planted!(TrustFastestWallClock, let surplus = clocks.len() - 1);
+        Some(WallTime { earliest: clocks[surplus], latest: clocks[majority - 1] })
+    }
+
+    /// Whether the clocks agree so well that further ones would hardly change the bounds.
+    pub(crate) fn is_precise(self) -> bool {
+        offset(self.latest, self.earliest) <= SLACK_MILLIS
+    }
+}
+
+/// The state that [`super::Command::SetClock`] maintains. Offsets are milliseconds from the shard's time to Unix time.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ClockState {
+    /// The part of the shard's time in which it could not take writes.
+    outage_millis: u64,
+    /// The highest offset of [`WallTime::earliest`] so far. It never falls, so that clocks which fall behind and are
+    /// corrected during a stop do not look like downtime.
+    low: Option<i64>,
+    /// The last offset of [`WallTime::latest`]; `None` if the leader has not heard a majority of the clocks.
+    high: Option<i64>,
+}
+
+fn offset(unix_millis: u64, time: u64) -> i64 {
+    (unix_millis as i64).saturating_sub(time as i64)
+}
+
+impl KvMachine {
+    /// Applies [`super::Command::SetClock`]. It needs no epoch, and a frozen shard takes it too: it changes no key.
+    pub(super) fn set_clock(&mut self, time: u64, ends_outage: bool, wall: Option<WallTime>) -> Reply {
+        planted!(OutageAgesIds, let ends_outage = false);
+        let clock = self.clock.get_or_insert_default();
+        if ends_outage {
+            clock.outage_millis += time.saturating_sub(self.time);
+        }
+        clock.low = clock.low.max(wall.map(|wall| offset(wall.earliest, time)));
+        clock.high = wall.map(|wall| offset(wall.latest, time));
+        self.learn_time(time);
+        Reply::Done
+    }
+
+    /// Whether the logged offsets are still close to those of `wall` at this time of the shard.
+    pub(crate) fn has_offsets_of(&self, time: u64, wall: WallTime) -> bool {
+        let Some(ClockState { low: Some(low), high: Some(high), .. }) = self.clock else { return false };
+        offset(wall.earliest, time) <= low + SLACK_MILLIS && (offset(wall.latest, time) - high).abs() <= SLACK_MILLIS
+    }
+
+    /// An upper bound of the offset; `None` if none is known.
+    fn offset_max(&self) -> Option<i64> {
+        let clock = self.clock?;
+        Some(clock.low?.max(clock.high?) + SLACK_MILLIS)
+    }
+
+    /// Whether a leader can measure a stop by wall clocks.
+    pub(crate) fn has_offsets(&self) -> bool {
+        self.offset_max().is_some()
+    }
+
+    /// The time that the shard has surely reached when the wall clocks show `wall`; zero without offsets.
+    pub(crate) fn time_at(&self, wall: WallTime) -> u64 {
+        self.offset_max().map_or(0, |offset| wall.earliest.saturating_sub_signed(offset))
+    }
+
+    /// The Unix time in milliseconds that has surely not passed at this time of the shard; `None` without offsets.
+    /// TTLs that are exported with this stamp can later be shortened by the time since, and end no earlier than promised.
+    pub fn stamp(&self, time: u64) -> Option<u64> {
+        self.offset_max().map(|offset| time.saturating_add_signed(offset))
+    }
+
+    /// The best estimate of the Unix time in milliseconds at this time of the shard; `None` without offsets.
+    pub(crate) fn unix_millis(&self, time: u64) -> Option<u64> {
+        Some(time.saturating_add_signed(self.clock?.high?))
+    }
+
+    /// The milliseconds by which the service time lags behind the shard's time.
+    pub(crate) fn outage_millis(&self) -> u64 {
+        self.clock.map_or(0, |clock| clock.outage_millis)
+    }
+
+    /// The time by which write ids and client sessions age.
+    pub(super) fn service_time(&self) -> u64 {
+        self.time - self.outage_millis()
+    }
+
+    /// Advances the copy of a frozen machine to `time`. TTLs go on while a shard is frozen, but it takes no retry.
+    pub(crate) fn advance_frozen(&mut self, time: u64) {
+        let passed = time.saturating_sub(self.time);
+        self.time += passed;
+        if let Some(clock) = &mut self.clock {
+            clock.outage_millis += passed;
+        }
+    }
+
+    /// Takes over the offset `low` of a merged shard, whose keys now have this shard's time.
+    pub(super) fn absorb_clock(&mut self, right: &KvMachine) {
+        if let Some(clock) = &mut self.clock {
+            let low = right.clock.and_then(|clock| clock.low);
+            clock.low = clock.low.max(low.map(|low| low + offset(right.time, self.time)));
+        }
+    }
+
+    /// This machine, going on after a recovery with the time of `source`.
+    pub(crate) fn with_clock_of(self, source: &KvMachine) -> KvMachine {
+        KvMachine { time: source.time, clock: source.clock, ..self }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tagged::Tagged;
+
+    const UNIX: u64 = 1_800_000_000_000;
+
+    fn agreed(unix_millis: u64) -> WallTime {
+        WallTime { earliest: unix_millis, latest: unix_millis }
+    }
+
+    #[test]
+    fn one_wrong_clock_of_three_never_moves_a_bound_past_the_true_time() {
+        for wrong in [0, UNIX - 5, UNIX + 5, 2 * UNIX] {
+            assert_eq!(WallTime::of_majority(&mut [wrong, UNIX, UNIX], 3), Some(agreed(UNIX)));
+            let two = WallTime::of_majority(&mut [wrong, UNIX], 3).unwrap();
+            assert!((two.earliest..=two.latest).contains(&UNIX), "{two:?}");
+            assert_eq!(WallTime::of_majority(&mut [wrong], 3), None);
+        }
+    }
+
+    #[test]
+    fn clocks_that_fall_to_1970_and_are_corrected_during_a_stop_add_no_downtime() {
+        let mut machine = KvMachine::blank();
+        machine.set_clock(5000, true, Some(agreed(UNIX)));
+        machine.set_clock(9000, true, Some(agreed(0)));
+        assert_eq!(machine.time_at(agreed(UNIX + 60_000)), 64_000);
+    }
+
+    #[test]
+    fn a_term_without_wall_clocks_suspends_the_offsets() {
+        let mut machine = KvMachine::blank();
+        machine.set_clock(5000, true, Some(agreed(UNIX)));
+        machine.set_clock(6000, true, None);
+        assert_eq!((machine.time_at(agreed(UNIX + 60_000)), machine.stamp(6000)), (0, None));
+        assert!(!machine.has_offsets_of(6000, agreed(UNIX + 1000)));
+    }
+}

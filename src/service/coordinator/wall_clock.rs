@@ -1,0 +1,34 @@
+//! The time of day by a majority of the cluster's nodes, so that one wrong clock cannot end TTLs early.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+
+use crate::{
+    env::{Channel, Env},
+    router::Router,
+    shard::WallTime,
+    types::ClusterVersion,
+    wire::{Request, Response, StoreInfo},
+};
+
+/// The time for a node to answer.
+const TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The highest Unix time in milliseconds that the wall clocks of a majority of the stores have reached. `None` if no
+/// majority answers, or if the cluster's version does not have this request.
+pub async fn earliest_of_cluster<E: Env>(router: &Router<E>) -> Option<u64> {
+    if !router.knows(ClusterVersion::SAFE_DEFAULTS) {
+        return None;
+    }
+    let mut stores: Vec<StoreInfo> = router.address_book().stores.values().cloned().collect();
+    stores.retain(|info| !info.state.is_gone());
+    let answers = stores.iter().map(async |info| {
+        match router.rpc().call(Channel::Client, &info.client_address, Request::WallClock, TIMEOUT).await {
+            Ok(Response::WallClock(store, unix_millis)) if store == info.id => Some(unix_millis),
+            _ => None,
+        }
+    });
+    let mut clocks: Vec<u64> = join_all(answers).await.into_iter().flatten().collect();
+    WallTime::of_majority(&mut clocks, stores.len()).map(|wall| wall.earliest)
+}
