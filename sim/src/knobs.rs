@@ -541,20 +541,21 @@ impl Knobs {
         if self.thresholds.contains_key("history-floors") { 0 } else { self.history_bytes_max() }
     }
 
-    /// `[limits] cut-pause-max`. Half of it must be enough for two commits, as an administrator would choose it.
-    fn cut_pause_max(&self) -> Duration {
-        if self.lasting_fault.is_some() {
-            // The key is not set then, and this is the longest pause of the default.
-            return millis(1000);
-        }
+    /// `[limits] cut-pause-max`, which most runs leave to its default. Half of it must be enough for two commits, as an
+    /// administrator would choose it.
+    fn cut_pause_max(&self) -> Option<Duration> {
+        let mut rng = seeded_rng(self.seed, "cut-pause-max");
         let commit = self.latency_max() * 2 + self.sync_max() * 4;
-        (commit * pick(&mut seeded_rng(self.seed, "cut-pause-max"), &[4, 8])).clamp(millis(50), millis(1000))
+        let chosen = (commit * pick(&mut rng, &[4, 8])).clamp(millis(50), millis(1000));
+        (self.lasting_fault.is_none() && rng.chance(0.2)).then_some(chosen)
     }
 
     /// The longest pause for a cut on a node without faults. The timer of the pause may find the store in a commit, or
     /// its inbox full, and then the next tick ends the pause.
     pub(crate) fn longest_pause(&self) -> Duration {
-        self.cut_pause_max() + self.sync_max() * 8 + if self.short_queues { self.tick } else { Duration::ZERO }
+        // Without the key a pause may grow to a second.
+        let pause = self.cut_pause_max().unwrap_or(millis(1000));
+        pause + self.sync_max() * 8 + if self.short_queues { self.tick } else { Duration::ZERO }
     }
 
     /// In how many lanes processes are counted: each client takes its own number, and after an unknown outcome the next

@@ -12,7 +12,7 @@
 # The parts "beyond-memory" and "large-data" need no etcd, and have their own options only if their scripts are run directly.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-PARTS=(figures failover throughput etcd-api etcd-distance txn watches bulk follow scale etcd-list beyond-memory large-data)
+PARTS=(figures failover throughput etcd-api etcd-distance txn watches bulk follow scans scale etcd-list beyond-memory large-data)
 for part in "$@"; do
     [[ " ${PARTS[*]} " == *" $part "* ]] || { echo "there is no part \"$part\", only: ${PARTS[*]}" >&2 && exit 2; }
 done
@@ -22,7 +22,7 @@ work=$(mktemp -d)
 trap 'rm -r "$work"' EXIT
 trap 'exit 1' INT TERM
 if [ -z "${MATRIXKV:-}" ]; then cargo build --release -p matrixkv --bin matrixkv --bench rust-client; fi
-[[ "${parts[*]}" =~ ^(beyond-memory ?|large-data ?)+$ ]] || ETCD=${ETCD:-$(bash tests/bench/newest-etcd.sh trixie)}
+[[ "${parts[*]}" =~ ^(beyond-memory ?|large-data ?|scans ?)+$ ]] || ETCD=${ETCD:-$(bash tests/bench/newest-etcd.sh trixie)}
 command="just benchmarks"
 for option in ROUNDS LASTS KEYS RATE OLD NODES WATCHERS IDLE MEGABYTES VALUE_BYTES MEMORY_MB; do
     [ -z "${!option:-}" ] || command="$option=$(printf %q "${!option}") $command"

@@ -82,6 +82,7 @@ mod restored_versions;
 mod returns;
 mod reverse_scans;
 mod s3;
+mod scans;
 mod secret;
 mod security;
 mod sessions;

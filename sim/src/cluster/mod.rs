@@ -13,6 +13,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use matrixkv::{
     client::http::{Answer, Connection},
     env::{Env, within},
+    types::ClusterVersion,
 };
 
 use crate::{
@@ -76,6 +77,11 @@ pub trait Cluster: Clone + Send + Sync + 'static {
     /// The store, if it is not MatrixKV.
     fn foreign(&self) -> Option<Arc<crate::foreign::ForeignStore>> {
         None
+    }
+
+    /// Whether a node may join the pages of a plain scan without a check. Programs before release 0.2.0 do.
+    fn may_tear_scans(&self) -> bool {
+        !self.knobs().all_know(ClusterVersion::RANGES)
     }
 
     /// Whether a node may ignore the id of a write, and apply each copy. Programs from before write ids do.

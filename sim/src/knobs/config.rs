@@ -141,10 +141,7 @@ impl Knobs {
             // JSON's escapes are valid in TOML.
             splits = serde_json::json!(self.split_keys()),
             deadline = ms(self.request_deadline),
-            pause = match self.lasting_fault {
-                Some(_) => String::new(),
-                None => format!("cut-pause-max = {}\n", ms(self.cut_pause_max())),
-            },
+            pause = self.cut_pause_max().map_or_default(|pause| format!("cut-pause-max = {}\n", ms(pause))),
             journal = self.journal_bytes_max,
             slack = self.file_slack_max,
             stall = ms(self.disk_stall_max),

@@ -98,6 +98,7 @@ const TINY: &[(&str, u64)] = &[
     ("run-piece-bytes", 64),
     ("runs-at-start", 0),
     ("scan-page-bytes", 64),
+    ("scan-rounds", 1),
     ("scrub-step-bytes", 200),
     ("shard-spans", 1),
     ("shard-time-millis", 2000),

@@ -121,6 +121,9 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
             (&[Transactions], &[Scenario("transactions::readers_reach_one_shard_late")])
         }
         Bug::CutChangedLog | Bug::CutFromNewest => (&[Transactions], &[Story("a_cut_shows_the_moment_of_its_pause")]),
+        Bug::JoinUnchecked | Bug::CheckIgnoresLocks => {
+            (&[Transactions], &[Scenario("transactions::plain_scans_meet_transactions")])
+        }
         Bug::CutUnconfirmed => (&[Transactions], &[Story("a_deposed_leader_has_no_piece_of_a_cut")]),
         Bug::ReadDuringInstall => (&[Linearizable, Durable], &[Story("no_read_sees_a_half_installed_snapshot")]),
         Bug::ReadLocallyDuringInstall => (ANY, &[Story("no_local_read_sees_a_half_installed_snapshot")]),

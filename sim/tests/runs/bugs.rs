@@ -78,6 +78,7 @@ const SCENARIOS: &[(&str, fn())] = by_name![
     transactions::connections_break_under_decisions,
     transactions::hot_keys_over_slow_links,
     transactions::leaders_stall_at_their_commits,
+    transactions::plain_scans_meet_transactions,
     transactions::readers_reach_one_shard_late,
     upgrades::a_held_upgrade_waits_for_the_administrator,
     upgrades::nodes_get_a_newer_build_one_after_the_other,

@@ -220,6 +220,7 @@ fn no_turn_waits_for_cold_rows_and_bulk_work_reads_many_at_once() {
                     bytes_max: u32::MAX,
                     detail: ScanDetail::Values,
                     order: Order::Descending,
+                    is_part: false,
                 };
                 let [Answer::Rows { rows, next }] = &node.ask([op])[..] else { panic!("no page") };
                 keys.extend(rows.iter().map(|(key, _)| key.clone()));
@@ -236,6 +237,7 @@ fn no_turn_waits_for_cold_rows_and_bulk_work_reads_many_at_once() {
         bytes_max: u32::MAX,
         detail: ScanDetail::Values,
         order: Order::Descending,
+        is_part: false,
     }]);
     let scanned = rows_scanned() - before;
     assert!((10..40).contains(&scanned), "the last ten keys have cost {scanned} rows");

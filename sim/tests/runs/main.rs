@@ -37,6 +37,7 @@ mod regressions;
 mod releases;
 mod rewrite;
 mod scale;
+mod scans;
 mod searches;
 mod seeds;
 mod snapshots;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use matrixkv::types::ClusterVersion;
 use matrixkv_sim::{
     check::Moment,
     fault::{AtMoment, BadLink, Harm, Reset},
@@ -69,6 +70,29 @@ pub fn readers_reach_one_shard_late() {
     let links = Links { latency: (millis(100), millis(110)), ..knobs.links };
     let plan = repeated(secs(4), secs(5), 2, |n| BadLink { from: 1, to: 2 * n as usize, links, lasts: secs(5) });
     must_transact(knobs, plan, secs(14));
+}
+
+/// Scans and `KEYS` read one shard long after the other, while transactions lock, commit and settle in between.
+#[test]
+pub fn plain_scans_meet_transactions() {
+    let report = must_hold(with_stripes(dense(5, (1, 12), secs(5))), Plan::empty(secs(10)));
+    at_least(&report, "plain scans judged as one moment", 5);
+    at_least(&report, "stripes scanned plainly", 5);
+    at_least(&report, "stripes listed", 2);
+}
+
+/// The same before the stores can check a part, or share a cut.
+#[test]
+#[ignore = "long: run by `.ci/run`"]
+fn plain_scans_meet_transactions_at_version_17() {
+    let knobs = Knobs { old_builds: true, old_version: Some(ClusterVersion(17)), ..dense(5, (1, 12), secs(5)) };
+    let report = must_hold(with_stripes(knobs), Plan::empty(secs(10)));
+    at_least(&report, "plain scans judged as one moment", 5);
+    at_least(&report, "stripes scanned plainly", 5);
+}
+
+fn with_stripes(knobs: Knobs) -> Knobs {
+    knobs.with(Transactions { transaction_round: millis(200), writes_stripes: true, ..Transactions::default() })
 }
 
 /// Answers to decisions are lost with their connections, so coordinators send them again.

@@ -1,6 +1,8 @@
 //! The parts of `limits.memory-max`. Each has a limit of its own, so that none takes another one's memory. The rest is
 //! for memory that is not counted: copies on their way, tasks, connections.
 
+use std::time::Duration;
+
 use super::Limits;
 use crate::threshold::{Threshold, threshold};
 
@@ -75,6 +77,11 @@ impl Limits {
     pub fn snapshots_max(&self) -> usize {
         let segments = 2 * self.segment_bytes() as u64;
         usize::try_from(self.memory() / 4 / segments.max(1)).unwrap_or(usize::MAX).clamp(1, SNAPSHOTS_MAX)
+    }
+
+    /// The longest pause of writes for a cut. Unless `cut-pause-max` is set, a slow cluster gets a second.
+    pub fn longest_cut_pause(&self) -> Duration {
+        if self.cut_pause_grows { Duration::from_secs(1) } else { self.cut_pause_max }
     }
 
     /// Bytes of messages that wait for the store, and as many for Prophet.

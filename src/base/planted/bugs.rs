@@ -325,6 +325,10 @@ bugs! {
     CutIgnoresAnchor = "cut-ignores-anchor",
     /// A page of a cut is read from the newest view.
     CutFromNewest = "cut-from-newest",
+    /// A scan joins the pages that it has read at different times, and checks none of them.
+    JoinUnchecked = "scan-joins-unchecked-parts",
+    /// The check of a scan's part looks for changes, and not for locks.
+    CheckIgnoresLocks = "scan-check-ignores-locks",
     /// A shard is frozen although its rows have changed since they were measured.
     FreezeAnyRows = "freeze-any-rows",
     /// A frozen shard takes writes.

@@ -96,6 +96,29 @@ pub enum CutStep {
         /// Bytes of keys and values at the most, about.
         bytes_max: u32,
     },
+    /// Say how long it is until [`Self::PauseShared`] would be admitted. From now on the store sends other cuts to the
+    /// shared one. Since [`crate::types::ClusterVersion::SAFE_DEFAULTS`], as are the next three.
+    AnnounceShared,
+    /// As [`Self::Pause`], for a cut that the scans of all nodes share. A store keeps a slot for such cuts.
+    PauseShared(Duration),
+    /// Make this cut from the view and the pieces of a shared one, without a pause.
+    Copy {
+        /// The shared cut.
+        shared: CutId,
+        /// As in [`Self::Pause`].
+        is_admin: bool,
+    },
+    /// As [`Self::Page`] or [`Self::ReversePage`], with empty values.
+    KeysPage {
+        /// Which keys.
+        range: KeyRange,
+        /// Rows at the most.
+        rows_max: u32,
+        /// Bytes of keys at the most, about.
+        bytes_max: u32,
+        /// Whether the page descends.
+        is_reverse: bool,
+    },
 }
 
 impl CutStep {
@@ -129,6 +152,20 @@ pub enum CutReply {
     Revisions(StoreId, Incarnation, Vec<PieceRevision>),
     /// To [`CutStep::ChangedKeys`].
     ChangedKeys(ChangedKeys),
+    /// To [`CutStep::AnnounceShared`]: the time after which it is worth asking again, or zero.
+    Rest(Duration),
+    /// To [`CutStep::Pause`]: shared cuts take all pauses at present, so this cut has to be a [`CutStep::Copy`] of the
+    /// next one. Only a store that has had [`CutStep::AnnounceShared`] says so.
+    UseShared,
+}
+
+/// A cut that began after a node asked for it, and that the node has to release.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SharedCut {
+    /// Its name.
+    pub id: CutId,
+    /// The pieces with the keys that the node has named, each with the address of its store.
+    pub pieces: Vec<(KeyRange, String)>,
 }
 
 /// The state of a piece, from which a continuous backup goes on at its next cut.

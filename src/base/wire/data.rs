@@ -29,6 +29,9 @@ pub enum Op {
         /// A descending scan needs [`crate::types::ClusterVersion::REVERSE_SCANS`]. It too goes to the shard of the
         /// range's start. If the range reaches beyond that shard, the answer is [`RangeAnswer::Next`] with its end.
         order: Order,
+        /// Whether a page of rows or keys comes as [`RangeAnswer::Part`], so that it can be checked later. It needs
+        /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
+        is_part: bool,
     },
     /// Read all rows of a shard from a key on, page by page, as of the moment of the first page.
     Export {
@@ -72,7 +75,7 @@ pub enum ScanDetail {
 impl Op {
     /// A scan of keys and values.
     pub fn scan(range: KeyRange, rows_max: u32, bytes_max: u32) -> Op {
-        Op::Scan { range, rows_max, bytes_max, detail: ScanDetail::Values, order: Order::Ascending }
+        Op::Scan { range, rows_max, bytes_max, detail: ScanDetail::Values, order: Order::Ascending, is_part: false }
     }
 
     /// A read of the value alone.
@@ -139,9 +142,7 @@ impl Op {
     pub fn may_repeat(&self) -> bool {
         match self {
             Op::Txn(op) => !matches!(**op, TxnOp::Run(_, None) | TxnOp::RunSteps(_) | TxnOp::Commit(..)),
-            Op::Range(op) => {
-                matches!(**op, RangeOp::List { .. } | RangeOp::Absorb { .. } | RangeOp::RaiseGeneration { .. })
-            }
+            Op::Range(op) => op.is_read() || matches!(**op, RangeOp::Absorb { .. } | RangeOp::RaiseGeneration { .. }),
             _ => self.is_read() || matches!(self, Op::Write(Write { id: Some(_), .. })),
         }
     }
@@ -152,7 +153,7 @@ impl Op {
             Op::Read(_) | Op::Scan { .. } | Op::Export { .. } => true,
             Op::Write(_) | Op::Split { .. } => false,
             Op::Txn(op) => matches!(**op, TxnOp::Look(_)),
-            Op::Range(op) => matches!(**op, RangeOp::List { .. }),
+            Op::Range(op) => op.is_read(),
         }
     }
 
@@ -166,6 +167,7 @@ impl Op {
         match self {
             Op::Read(_) | Op::Scan { .. } => Some(ClusterVersion::FOLLOWER_READS),
             Op::Txn(op) if matches!(**op, TxnOp::Look(_)) => Some(ClusterVersion::FOLLOWER_LOOKS),
+            Op::Range(op) if matches!(**op, RangeOp::Check(_)) => Some(ClusterVersion::SAFE_DEFAULTS),
             _ => None,
         }
     }

@@ -170,6 +170,8 @@ enum OpForm<'a> {
     Presplit(Key<'a>),
     Size(Cow<'a, KeyRange>, u32, u32),
     ReverseScan(Cow<'a, KeyRange>, u32, u32, ScanDetail),
+    /// The flag says that the scan descends.
+    Part(Cow<'a, KeyRange>, u32, u32, ScanDetail, bool),
 }
 
 impl Op {
@@ -191,13 +193,14 @@ impl Op {
             OpForm::Update(Update(_, _, edit, ..)) => edit.since().max(ClusterVersion::TTLS),
             OpForm::Once(_) => ClusterVersion::WRITE_IDS,
             OpForm::ExportTimed(..) => ClusterVersion::REPORTS,
-            OpForm::Range(op) if matches!(**op.as_ref(), RangeOp::RaiseGeneration { .. }) => {
+            OpForm::Range(op) if matches!(**op.as_ref(), RangeOp::RaiseGeneration { .. } | RangeOp::Check(_)) => {
                 ClusterVersion::SAFE_DEFAULTS
             }
             OpForm::Range(_) => ClusterVersion::RANGES,
             OpForm::ScanKeys(..) | OpForm::Count(..) | OpForm::Presplit(_) => ClusterVersion::BULK,
             OpForm::Size(..) => ClusterVersion::ETCD_FIGURES,
             OpForm::ReverseScan(..) => ClusterVersion::REVERSE_SCANS,
+            OpForm::Part(..) => ClusterVersion::SAFE_DEFAULTS,
         }
     }
 }
@@ -216,10 +219,13 @@ impl OpForm<'_> {
                 Form::Update(form) => OpForm::Update(form),
                 Form::Once(form) => OpForm::Once(form),
             },
-            Op::Scan { range, rows_max, bytes_max, detail, order: Order::Descending } => {
+            Op::Scan { range, rows_max, bytes_max, detail, order, is_part: true } => {
+                OpForm::Part(Borrowed(range), *rows_max, *bytes_max, *detail, *order == Order::Descending)
+            }
+            Op::Scan { range, rows_max, bytes_max, detail, order: Order::Descending, .. } => {
                 OpForm::ReverseScan(Borrowed(range), *rows_max, *bytes_max, *detail)
             }
-            Op::Scan { range, rows_max, bytes_max, detail, order: Order::Ascending } => {
+            Op::Scan { range, rows_max, bytes_max, detail, order: Order::Ascending, .. } => {
                 let form = match detail {
                     ScanDetail::Values => OpForm::Scan,
                     ScanDetail::Keys => OpForm::ScanKeys,
@@ -253,6 +259,7 @@ impl OpForm<'_> {
             bytes_max,
             detail,
             order: Order::Ascending,
+            is_part: false,
         };
         match self {
             OpForm::Get(key) => read(key, ReadDetail::Value),
@@ -267,8 +274,17 @@ impl OpForm<'_> {
             OpForm::ScanKeys(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::Keys),
             OpForm::Count(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::Count),
             OpForm::Size(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::Size),
-            OpForm::ReverseScan(range, rows_max, bytes_max, detail) => {
-                Op::Scan { range: range.into_owned(), rows_max, bytes_max, detail, order: Order::Descending }
+            OpForm::ReverseScan(range, rows_max, bytes_max, detail) => Op::Scan {
+                range: range.into_owned(),
+                rows_max,
+                bytes_max,
+                detail,
+                order: Order::Descending,
+                is_part: false,
+            },
+            OpForm::Part(range, rows_max, bytes_max, detail, is_reverse) => {
+                let order = Order::reversed_if(is_reverse);
+                Op::Scan { range: range.into_owned(), rows_max, bytes_max, detail, order, is_part: true }
             }
             OpForm::Export(from, view, bytes_max) => export(from, view, bytes_max, false),
             OpForm::ExportTimed(from, view, bytes_max) => export(from, view, bytes_max, true),
@@ -434,15 +450,22 @@ mod tests {
         let range = KeyRange { start: "a".into(), end: "z".into() };
         let once =
             Write { id: Some(WriteId::named(*b"0123456789abcdef")), ..write(When::Absent, put(), Millis(9), Number) };
-        let keys =
-            |order| Op::Scan { range: range.clone(), rows_max: 8, bytes_max: 9, detail: ScanDetail::Keys, order };
-        let requests: [(Op, &[u8], u16); 19] = [
+        let keys = |order, is_part| Op::Scan {
+            range: range.clone(),
+            rows_max: 8,
+            bytes_max: 9,
+            detail: ScanDetail::Keys,
+            order,
+            is_part,
+        };
+        let requests: [(Op, &[u8], u16); 20] = [
             (read(ReadDetail::Value), b"\x00\x01k", 1),
             (Op::set("k".into(), "v".into()), b"\x01\x01k\x01v", 1),
             (Op::delete("k".into()), b"\x02\x01k", 1),
             (Op::scan(range.clone(), 8, 9), b"\x03\x01a\x01z\x08\x09", 1),
-            (keys(Order::Ascending), b"\x0e\x01a\x01z\x08\x09", 14),
-            (keys(Order::Descending), b"\x12\x01a\x01z\x08\x09\x01", 16),
+            (keys(Order::Ascending, false), b"\x0e\x01a\x01z\x08\x09", 14),
+            (keys(Order::Descending, false), b"\x12\x01a\x01z\x08\x09\x01", 16),
+            (keys(Order::Descending, true), b"\x13\x01a\x01z\x08\x09\x01\x01", 18),
             (export(Some(VIEW), false), b"\x04\x01k\x01\x03\x04\x05\x09", 1),
             (Op::Split { key: "k".into(), pins: true }, b"\x05\x01k", 1),
             (read(ReadDetail::Version), b"\x06\x01k", 2),

@@ -48,7 +48,7 @@ pub(crate) use codec::without_version;
 pub use codec::{CodecError, VERSION, decode, encode, encode_into, encoded_bytes};
 pub use condition::{Condition, SlowCause, SlowStore};
 pub use confirm::{ConfirmStep, Confirmation};
-pub use cut::{ChangedKeys, CutId, CutPage, CutReply, CutRow, CutStep, PieceRevision};
+pub use cut::{ChangedKeys, CutId, CutPage, CutReply, CutRow, CutStep, PieceRevision, SharedCut};
 pub use data::{Answer, DataReply, DataRequest, Exported, HeldView, Op, ScanDetail};
 pub use disk::{DiskReply, DiskReport, DiskRequest, Fate, Fullness, LockPage, ReplicaHashes, Verification};
 pub use edit::{Edit, number};
@@ -296,6 +296,11 @@ pub enum Request {
     ShardLoad,
     /// To a store: its node's wall clock. Since [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     WallClock,
+    /// To a store: its node takes the next cut with these keys, which other scans share. Since
+    /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`], as is the next one.
+    ShareCut(KeyRange),
+    /// To the store that has answered [`Self::ShareCut`]: that reader has finished.
+    ReleaseCut(CutId),
 }
 
 impl Request {
@@ -365,7 +370,7 @@ pub enum Response {
     Works(bool),
     /// To [`Request::LongLocks`].
     LongLocks(Vec<LongLock>),
-    /// To [`Request::Cut`].
+    /// To [`Request::Cut`] and [`Request::ReleaseCut`].
     Cut(CutReply),
     /// To [`Request::Poll`]; or the reason why the store takes none now.
     Polled(Result<Vec<Polled>, String>),
@@ -392,4 +397,6 @@ pub enum Response {
     ShardLoad(crate::types::StoreId, Box<ShardLoad>),
     /// To [`Request::WallClock`]: the store that answers, and the milliseconds since 1970.
     WallClock(StoreId, u64),
+    /// To [`Request::ShareCut`]; or the reason why there is no cut.
+    SharedCut(Result<SharedCut, String>),
 }

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::Found;
+use super::{Found, Span};
 use crate::types::KeyRange;
 
 /// A request to the shard of a range's first key.
@@ -41,6 +41,9 @@ pub enum RangeOp {
         /// See [`crate::config::ClusterSettings::first_generation`].
         generation: u64,
     },
+    /// Asks whether the keys of a [part](RangeAnswer::Part) still have the values that they had at its revision. It is
+    /// a linearizable read. Since [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
+    Check(Span),
 }
 
 /// A shard that takes no more writes, with all that its left neighbour needs of it.
@@ -69,7 +72,7 @@ impl RangeOp {
     /// The key that decides its shard.
     pub fn key(&self) -> &[u8] {
         match self {
-            RangeOp::List { range, .. } | RangeOp::Delete(range) => &range.start,
+            RangeOp::List { range, .. } | RangeOp::Delete(range) | RangeOp::Check(Span { range, .. }) => &range.start,
             RangeOp::Merge(key) | RangeOp::Absorb { via: key, .. } | RangeOp::RaiseGeneration { key, .. } => key,
         }
     }
@@ -81,13 +84,21 @@ impl RangeOp {
             RangeOp::Delete(_) => "delete_range",
             RangeOp::Merge(_) | RangeOp::Absorb { .. } => "merge",
             RangeOp::RaiseGeneration { .. } => "raise_generation",
+            RangeOp::Check(_) => "scan",
         }
+    }
+
+    /// Whether it changes nothing.
+    pub fn is_read(&self) -> bool {
+        matches!(self, RangeOp::List { .. } | RangeOp::Check(_))
     }
 
     /// The bytes of its keys and rows.
     pub fn bytes(&self) -> usize {
         match self {
-            RangeOp::List { range, .. } | RangeOp::Delete(range) => range.start.len() + range.end.len(),
+            RangeOp::List { range, .. } | RangeOp::Delete(range) | RangeOp::Check(Span { range, .. }) => {
+                range.start.len() + range.end.len()
+            }
             RangeOp::Merge(key) | RangeOp::RaiseGeneration { key, .. } => key.len(),
             RangeOp::Absorb { via, right, .. } => via.len() + right.bytes(),
         }
@@ -116,4 +127,22 @@ pub enum RangeAnswer {
     Locked(Bytes),
     /// The frozen shard is absorbed, but a member of the shard that has it may lack its rows yet.
     Unconfirmed,
+    /// A page of a scan that may be joined with others. Since [`crate::types::ClusterVersion::SAFE_DEFAULTS`], as is
+    /// the next one.
+    Part {
+        /// In the order of the scan.
+        rows: Vec<(Bytes, Bytes)>,
+        /// The position of the next page; `None` at the end of the range.
+        next: Option<Bytes>,
+        /// The revision of the view that the rows come from. `None` if the page has passed a lock: its only key may
+        /// have had a newer value by then.
+        revision: Option<u64>,
+        /// Whether the page ends before a locked key, for which the next page will wait.
+        ends_at_lock: bool,
+    },
+    /// To [`RangeOp::Check`].
+    Checked {
+        /// False also if a transaction may be writing a key, or if the replica cannot tell.
+        is_unchanged: bool,
+    },
 }

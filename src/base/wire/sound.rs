@@ -58,12 +58,14 @@ impl Body {
                 | Request::Telemetry(_)
                 | Request::Etcd(_)
                 | Request::LongLocks => true,
-                Request::Cut(_, CutStep::Page { range, .. } | CutStep::ReversePage { range, .. }) => {
-                    range.end.is_empty() || range.start <= range.end
-                }
+                Request::Cut(
+                    _,
+                    CutStep::Page { range, .. } | CutStep::ReversePage { range, .. } | CutStep::KeysPage { range, .. },
+                ) => range.end.is_empty() || range.start <= range.end,
                 Request::Cut(_, CutStep::ChangedKeys { range: keys, .. } | CutStep::LockedKeys(keys)) => range(keys),
                 Request::Cut(_, CutStep::Rows { keys, .. }) => !keys.is_empty(),
-                Request::Cut(..) => true,
+                Request::Cut(..) | Request::ReleaseCut(_) => true,
+                Request::ShareCut(keys) => range(keys),
                 Request::Poll(request) => poll(request),
             },
             Body::Response { response, .. } => match response {
@@ -81,6 +83,7 @@ impl Body {
                 }
                 Response::Pong | Response::NotForwarded | Response::Unanswered | Response::Traffic(_) => true,
                 Response::ScanCursor(_) | Response::Works(_) | Response::LongLocks(_) | Response::Cut(_) => true,
+                Response::SharedCut(cut) => cut.iter().flat_map(|cut| &cut.pieces).all(|(keys, _)| range(keys)),
                 Response::Polled(polled) => polled.iter().flatten().all(|polled| {
                     range(&polled.range) && !matches!(&polled.news, News::Elsewhere(Some(known)) if !route(known))
                 }),
@@ -139,6 +142,7 @@ fn operation(op: &Op) -> bool {
         Op::Txn(op) => transaction(op),
         Op::Range(op) => match &**op {
             RangeOp::List { range: own, .. } | RangeOp::Delete(own) => range(own),
+            RangeOp::Check(span) => range(&span.range),
             RangeOp::Merge(_) | RangeOp::Absorb { .. } => true,
             RangeOp::RaiseGeneration { generation, .. } => *generation <= RangeOp::GENERATION_MAX,
         },

@@ -1,6 +1,10 @@
 //! `ctl scan`: reads a range of keys page by page, and prints rows that `ctl load` reads back exactly.
 
-use std::io::{IsTerminal, stdout};
+use std::{
+    io::{self, IsTerminal, stdout},
+    pin::pin,
+    time::Duration,
+};
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
@@ -27,6 +31,9 @@ pub(super) const PAGE_ROWS: u64 = 10_000;
 /// Rows that a terminal or a page of JSON gets without `--limit` and `--all`.
 const DEFAULT_ROWS: u64 = 100;
 
+/// While the output blocks, the cut is read at this interval. The stores end a cut after ten seconds without a page.
+const KEEP_ALIVE: Duration = Duration::from_millis(2500);
+
 /// The options of `scan`.
 #[derive(Debug, Default, Args)]
 pub struct Scan {
@@ -48,9 +55,10 @@ pub struct Scan {
     /// Read the same range from its last key backwards
     #[arg(long, conflicts_with = "count_only")]
     pub(super) reverse: bool,
-    /// Read a consistent snapshot of all shards, which contains only whole transactions
-    #[arg(long)]
-    pub(super) consistent: bool,
+    /// With false, the rows need no snapshot, and may show a part of a transaction. With true, a count shows one moment
+    /// too, and a page of JSON names the snapshot for the next pages. By default all rows show one moment
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(super) consistent: Option<bool>,
     /// Print the keys alone, one in a line, with escapes for backslashes, control characters and a leading #
     #[arg(long)]
     pub(super) keys_only: bool,
@@ -60,6 +68,7 @@ pub struct Scan {
 }
 
 /// The rest of a range, which is read page by page.
+#[derive(Clone)]
 pub(super) struct Pages {
     /// The start of the next page, or its end in a reverse scan; `None` behind the last one.
     next: Option<Bytes>,
@@ -67,7 +76,8 @@ pub(super) struct Pages {
     /// The start of the range, if it is read backwards.
     reverse_to: Option<Bytes>,
     prefix: String,
-    is_consistent: bool,
+    /// The parameter `consistent` of the first page.
+    consistent: Option<bool>,
     is_keys_only: bool,
     /// The cut that has the later pages of a consistent scan.
     cut: Option<String>,
@@ -80,7 +90,7 @@ impl Pages {
             end,
             reverse_to: None,
             prefix: prefix.to_owned(),
-            is_consistent: false,
+            consistent: Some(false),
             is_keys_only: false,
             cut: None,
         }
@@ -114,19 +124,25 @@ impl Pages {
         self.next.is_none()
     }
 
-    /// The node's answer for the next page, whose request has these further `parameters`. An error is printed.
-    async fn ask<E: Env>(&mut self, client: &Client<E>, parameters: &str) -> Result<Bytes, End> {
-        let next = self.next.take().unwrap_or_default();
+    /// The path of the next page, with these further `parameters`.
+    fn path(&self, parameters: &str) -> String {
+        let next = self.next.clone().unwrap_or_default();
         let range = match &self.reverse_to {
             Some(start) => format!("reverse=true&{}&{}", bound("start", start), bound("end", &next)),
             None => format!("{}&{}", bound("start", &next), bound("end", self.end.as_bytes())),
         };
-        let moment = match &self.cut {
-            Some(cut) => format!("&{}", cut_parameter(cut)),
-            None if self.is_consistent => "&consistent=true".into(),
-            None => String::new(),
+        let moment = match (&self.cut, self.consistent) {
+            (Some(cut), _) => format!("&{}", cut_parameter(cut)),
+            (None, Some(consistent)) => format!("&consistent={consistent}"),
+            (None, None) => String::new(),
         };
-        let path = format!("/scan?{range}&{parameters}{moment}");
+        format!("/scan?{range}&{parameters}{moment}")
+    }
+
+    /// The node's answer for the next page, whose request has these further `parameters`. An error is printed.
+    async fn ask<E: Env>(&mut self, client: &Client<E>, parameters: &str) -> Result<Bytes, End> {
+        let path = self.path(parameters);
+        self.next = None;
         let answer = client.request("GET", &path, None, &[]).await;
         if self.is_keys_only
             && answer.as_ref().is_ok_and(|answer| answer.status == 400)
@@ -134,8 +150,18 @@ impl Pages {
         {
             return Err(refused("this node runs a release without --keys-only and --count-only; ask a newer one"));
         }
-        let body = accepted(answer)?.body;
-        if self.is_consistent && self.cut.is_none() {
+        let is_consistent = self.consistent == Some(true);
+        let lacks_cut = answer.as_ref().is_ok_and(|answer| match answer.status {
+            503 => is_consistent,
+            400 => self.cut.is_some(),
+            _ => false,
+        });
+        let answer = accepted(answer);
+        if lacks_cut {
+            eprintln!("matrixkv: --consistent=false needs no snapshot, and may show a part of a transaction");
+        }
+        let body = answer?.body;
+        if is_consistent && self.cut.is_none() {
             self.cut = decode::<Scanned<IgnoredAny>>(&body).map_err(|why| refused(&why))?.cut;
         }
         Ok(body)
@@ -155,6 +181,41 @@ impl Pages {
         }
         self.next.clone_from(&page.next);
         Ok((page, body))
+    }
+
+    /// As [`Self::read`], for an output of up to `rows_max` rows. A single response shows one moment by itself, and takes
+    /// none of the few slots for snapshots. If the output needs more pages, it begins again in a snapshot.
+    async fn read_output<E: Env>(&mut self, client: &Client<E>, rows_max: u64) -> Result<(Page, Bytes), End> {
+        let limit = rows_max.min(PAGE_ROWS);
+        if self.consistent.is_none() {
+            let mut plain = self.clone();
+            let (page, body) = plain.read(client, limit).await?;
+            if plain.is_done() || page.rows.len() as u64 == rows_max {
+                *self = plain;
+                return Ok((page, body));
+            }
+            self.consistent = Some(true);
+        }
+        self.read(client, limit).await
+    }
+
+    /// Runs `print`, which blocks while the reader of the output pauses, and keeps the cut alive meanwhile.
+    async fn print<E: Env>(
+        &self,
+        client: &Client<E>,
+        print: impl FnOnce() -> io::Result<()> + Send + 'static,
+    ) -> io::Result<()> {
+        if self.cut.is_none() || self.is_done() {
+            return print();
+        }
+        let mut printing = pin!(tokio::task::spawn_blocking(print));
+        loop {
+            if let Ok(printed) = tokio::time::timeout(KEEP_ALIVE, &mut printing).await {
+                return printed?;
+            }
+            // If the cut is lost, the next page says so.
+            let _ = client.request("GET", &self.path("limit=1&keys-only=true"), None, &[]).await;
+        }
     }
 
     /// The number of keys in all further pages. An error is printed.
@@ -178,8 +239,8 @@ impl Pages {
     }
 
     /// Releases the cut of a consistent scan. If that fails, the cut expires by itself.
-    async fn release<E: Env>(&self, client: &Client<E>) {
-        if let Some(cut) = &self.cut {
+    async fn release<E: Env>(&mut self, client: &Client<E>) {
+        if let Some(cut) = &self.cut.take() {
             let _ = client.request("DELETE", &format!("/cuts?{}", cut_parameter(cut)), None, &[]).await;
         }
     }
@@ -228,7 +289,7 @@ pub(super) async fn scan<E: Env>(client: &Client<E>, scan: Scan) -> End {
     if reverse {
         pages.reverse();
     }
-    pages.is_consistent = consistent;
+    pages.consistent = if count_only { consistent.or(Some(false)) } else { consistent };
     pages.is_keys_only = keys_only;
     if count_only {
         let counted = pages.count(client).await;
@@ -243,24 +304,29 @@ pub(super) async fn scan<E: Env>(client: &Client<E>, scan: Scan) -> End {
     // Rows in a file or a pipe do not show that some are missing. A page of JSON names its next key.
     let is_limited = !all && (out::is_json() || stdout().is_terminal());
     let mut left = limit.unwrap_or(if is_limited { DEFAULT_ROWS } else { u64::MAX });
+    // A program expects one object, which has the start of the next page.
+    let is_one_page = out::is_json() && !all;
     while left > 0 && !pages.is_done() {
-        let (page, body) = match pages.read(client, left.min(PAGE_ROWS)).await {
+        let read = if is_one_page { pages.read(client, left).await } else { pages.read_output(client, left).await };
+        let (page, body) = match read {
             Ok(read) => read,
-            Err(end) => return end,
+            Err(end) => {
+                pages.release(client).await;
+                return end;
+            }
         };
         left = left.saturating_sub(page.rows.len() as u64);
-        let printed = match out::is_json() {
+        let print = move || match out::is_json() {
             true => out::try_print(String::from_utf8_lossy(&body)),
             false if keys_only => out::try_bytes(keys_text(&page.rows).as_bytes()),
             false => out::try_bytes(rows_text(&page.rows).as_bytes()),
         };
-        if let Err(error) = printed {
-            // A store keeps few cuts, so a few runs of `ctl scan --consistent | head` would fail all further ones.
+        if let Err(error) = pages.print(client, print).await {
+            // A store keeps few cuts, so a few runs of `ctl scan | head` would fail all further ones.
             pages.release(client).await;
             out::exit(&error);
         }
-        // A program expects one object, which has the start of the next page.
-        if out::is_json() && !all {
+        if is_one_page {
             break;
         }
     }

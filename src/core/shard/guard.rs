@@ -218,7 +218,9 @@ impl<'a> ShardView<'a> {
         let flagged = self.view.flagged_keys(&range.start, &range.end, rows_max)?;
         let mut keys = Vec::new();
         for key in flagged.keys {
-            if Head::read(self.view, &key)?.is_some_and(|head| head.row.writer().is_some()) {
+            if Head::read(self.view, &key)?
+                .is_some_and(|head| head.row.writer().is_some() && !head.row.is_private(&key))
+            {
                 keys.push(key.into());
             }
         }

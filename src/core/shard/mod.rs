@@ -46,7 +46,7 @@ pub(crate) use guard::{Current, Guarded, OVERDUE_MILLIS, Pinned, Since};
 pub use guard::{NotOwned, ShardView};
 pub(crate) use head::Head;
 pub use kv::{Event, KvMachine, Preparation};
-pub(crate) use read::{Blocked, Page, Unread, export, list, look, scan};
+pub(crate) use read::{Blocked, Page, Unread, check, export, list, look, scan};
 pub(crate) use retries::{erase_sessions, shards_with_sessions};
 pub use row::{Content, Row, RowLock};
 pub use sums::Sums;

@@ -13,7 +13,7 @@ use crate::{
     probe::probe,
     threshold::{Threshold, threshold},
     types::{KeyRange, Order},
-    wire::{Answer, LockOwner, RangeAnswer, ScanDetail, Seen},
+    wire::{Answer, LockOwner, RangeAnswer, ScanDetail, Seen, Span},
 };
 
 /// Rows among which a page that begins at an expired key looks for others, so that one entry removes many.
@@ -27,6 +27,15 @@ pub(crate) struct Page<T = Bytes> {
     pub next: Option<Bytes>,
     /// The end of the shard's keys; empty if no other shard follows.
     pub end: Bytes,
+}
+
+/// The way in which a lock has ended a page.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum MetLock {
+    /// The page ends before the locked key.
+    Behind,
+    /// The page has only the locked key, with the value from before the lock.
+    Passed,
 }
 
 /// The key of a read, and the transaction that it has to wait for.
@@ -97,13 +106,15 @@ pub(crate) fn scan(
     limits: (usize, usize),
     since: Since,
     detail: ScanDetail,
+    is_part: bool,
 ) -> Result<Result<Answer, Unread>, EngineError> {
     if detail == ScanDetail::Size {
         let size = shard.size(range, limits)?;
         return Ok(size.map(|(bytes, next)| Answer::Counted { keys: bytes, next }).map_err(|_| Unread::NotOwned));
     }
     let page = current_page(shard, range, order, limits, since, detail, |content| content.value)?;
-    Ok(page.map(|page| {
+    let revision = shard.owner_of(&range.start)?.map(|machine| machine.revision);
+    Ok(page.map(|(page, lock)| {
         planted!(EndAtEmptyPage if page.rows.is_empty(), let page = {
             Page { next: page.next.filter(|next| *next != page.end), ..page }
         });
@@ -112,6 +123,10 @@ pub(crate) fn scan(
             return Answer::Range(RangeAnswer::Next(end));
         }
         match detail {
+            ScanDetail::Values | ScanDetail::Keys if is_part => {
+                let revision = revision.filter(|_| lock != Some(MetLock::Passed));
+                Answer::Range(RangeAnswer::Part { rows, next, revision, ends_at_lock: lock.is_some() })
+            }
             ScanDetail::Values | ScanDetail::Keys => Answer::Rows { rows, next },
             ScanDetail::Count | ScanDetail::Size => Answer::Counted { keys: rows.len() as u64, next },
         }
@@ -142,7 +157,33 @@ pub(crate) fn list(
     let page = current_page(shard, range, Order::Ascending, limits, since, ScanDetail::Values, |content| {
         content.found(time, true)
     })?;
-    Ok(page.map(|page| listed(page.rows, page.next)))
+    Ok(page.map(|(page, _)| listed(page.rows, page.next)))
+}
+
+/// Whether the keys of `span` have the values of its revision in this view, and no transaction may have committed
+/// others. `has_no_changes` says whether the replica's history proves the first.
+pub(crate) fn check(
+    shard: &ShardView,
+    span: &Span,
+    has_no_changes: impl FnOnce() -> bool,
+) -> Result<Result<bool, Unread>, EngineError> {
+    let Some(machine) = shard.owner_of(&span.range.start)? else { return Ok(Err(Unread::NotOwned)) };
+    if !machine.shard().range.covers(&span.range) {
+        probe!(Reads, "a split divides a part of a scan before its check");
+        return Ok(Ok(false));
+    }
+    // A part has no locked key, and each new lock raises the revision.
+    if machine.revision == span.revision {
+        return Ok(Ok(true));
+    }
+    if machine.revision < span.revision || !has_no_changes() {
+        return Ok(Ok(false));
+    }
+    planted!(CheckIgnoresLocks, return Ok(Ok(true)));
+    // The range was one page, and has got no rows since then but those of locks.
+    let Ok((locked, _)) = shard.locked_keys(&span.range, usize::MAX)? else { return Ok(Err(Unread::NotOwned)) };
+    probe!(Reads, !locked.is_empty(), "the check of a scan finds a new lock");
+    Ok(Ok(locked.is_empty()))
 }
 
 fn current_page<T>(
@@ -153,8 +194,9 @@ fn current_page<T>(
     since: Since,
     detail: ScanDetail,
     shown: impl Fn(Content) -> T,
-) -> Result<Result<Page<T>, Unread>, EngineError> {
+) -> Result<Result<(Page<T>, Option<MetLock>), Unread>, EngineError> {
     let (mut rows, mut obstacle, mut passed) = (Vec::new(), None, None);
+    let mut lock = None;
     let scanned = shard.scan_for(detail, range, order, bytes_max, |key, row| {
         if passed.is_some() || rows.len() >= rows_max {
             return false;
@@ -164,6 +206,7 @@ fn current_page<T>(
             Current::Free(content) => content,
             Current::BeforeLock(content) => {
                 passed = Some(key.clone());
+                lock = Some(MetLock::Passed);
                 content
             }
             current @ (Current::Locked(_) | Current::Expired(_)) => {
@@ -172,6 +215,9 @@ fn current_page<T>(
                     !is_first() && matches!(current, Current::Locked(_)),
                     "a page of a scan ends before a held key"
                 );
+                if matches!(current, Current::Locked(_)) {
+                    lock = Some(MetLock::Behind);
+                }
                 obstacle = is_first().then(|| (key.clone(), current));
                 return false;
             }
@@ -185,7 +231,10 @@ fn current_page<T>(
         Some(_) => Err(expired_keys(shard, range, order, bytes_max, since, detail)?),
         // The value under a later lock is older than the view. A page without a `next` would pass for one moment,
         // although it lacks the keys that were removed after that transaction.
-        None => Ok(Page { rows, next: next.or_else(|| passed.map(|key| behind_only_row(key, range, order))), end }),
+        None => {
+            let next = next.or_else(|| passed.map(|key| behind_only_row(key, range, order)));
+            Ok((Page { rows, next, end }, lock))
+        }
     })
 }
 

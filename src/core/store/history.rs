@@ -1,5 +1,6 @@
-//! The last changes of the keys of a store's replicas, in memory alone. Watches need their values. A continuous backup
-//! needs only their keys, and for longer, so it gets a second set of histories while it asks for them.
+//! The last changes of the keys of a store's replicas, in memory alone. Watches need their values, and scans check
+//! their parts against them. A continuous backup needs only their keys, and for longer, so it gets a second set of
+//! histories while it asks for them.
 //!
 //! Invariants:
 //! - a history has every change of a key above the floor of that key (check W, workload `backups`);
@@ -89,6 +90,13 @@ impl History {
     pub fn after(&self, range: &KeyRange, revision: u64) -> impl Iterator<Item = Changed> {
         let first = self.changes.partition_point(|changed| changed.revision <= revision);
         self.changes.range(first..).filter_map(move |changed| changed.within(range))
+    }
+
+    /// Whether it is certain that no key of `range` has changed after `revision`.
+    pub fn has_no_changes(&self, range: &KeyRange, revision: u64) -> bool {
+        let is_known = self.parts(range, revision).iter().all(|(_, is_known)| *is_known);
+        probe!(Reads, !is_known, "the check of a scan needs changes that a replica has forgotten");
+        is_known && self.after(range, revision).next().is_none()
     }
 
     /// The first keys of `range` that have changed after the revision `after`, and not after `until`.

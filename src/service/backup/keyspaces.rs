@@ -247,7 +247,7 @@ impl<'a, E: Env> Keyspaces<'a, E> {
     async fn scan(&self, start: &[u8], options: &str) -> Result<Page, Failure> {
         let start = BASE64_STANDARD.encode(start);
         let start = utf8_percent_encode(&start, NON_ALPHANUMERIC);
-        let path = format!("/scan?{options}&start-base64={start}");
+        let path = format!("/scan?{options}&consistent=false&start-base64={start}");
         let answer = self.tool.read(Request { headers: &[ETCD_ROWS], ..Request::get(&path) }).await?;
         page(&accepted(answer)?).ok_or_else(not_understood)
     }

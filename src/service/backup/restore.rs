@@ -171,7 +171,7 @@ pub async fn restore<E: Env>(
 
 /// Whether clients of any protocol have keys in the cluster.
 async fn has_keys<E: Env>(tool: &Tool<E>) -> Result<bool, Failure> {
-    let answer = tool.read(Request { headers: &[ETCD_ROWS], ..Request::get("/scan?limit=1") }).await?;
+    let answer = tool.read(Request { headers: &[ETCD_ROWS], ..Request::get("/scan?limit=1&consistent=false") }).await?;
     let is_empty = parse::<Scanned>(&answer).map_err(Failure::Invalid)?.rows.is_empty();
     let first = page(&answer.body).and_then(|page| page.rows.into_iter().next());
     if first.is_some_and(|(key, value)| key == RESERVED && value == RESERVATION) {

@@ -173,13 +173,13 @@ impl<E: Env> Client<E> {
         self.delete_range(Keys::prefix(prefix)).await
     }
 
-    /// Up to `rows_max` rows from the key `start` on. Each shard shows one moment, another one may show a later one.
+    /// Up to `rows_max` rows from the key `start` on. They show one moment, and the next page may show a later one.
     pub async fn scan(&self, start: impl AsRef<[u8]>, rows_max: usize) -> Result<Page, Failure> {
         self.scan_page(start.as_ref(), "", rows_max).await
     }
 
     /// Up to `rows_max` rows of a range or a prefix, from its last key backwards. For the next page, `next` replaces the
-    /// end of `keys`. Each shard shows one moment. It needs cluster version 16.
+    /// end of `keys`. A page shows one moment. It needs cluster version 16.
     ///
     /// ```no_run
     /// # use matrixkv_service as matrixkv;

@@ -23,8 +23,8 @@ const PAGE_ROWS: Threshold<usize> = threshold!("client-page-rows", 1000);
 /// as many.
 const FIRST_REVERSE_ROWS: usize = 16;
 
-/// Keys with their values, in the order of their scan. Each shard's part of a page shows one moment, and the next one
-/// may show a later moment. As a [`Stream`] it ends after the last row, or behind a [`Failure`].
+/// Keys with their values, in the order of their scan. Each page shows one moment, and the next one may show a later
+/// moment. As a [`Stream`] it ends after the last row, or behind a [`Failure`].
 pub struct Rows(BoxStream<'static, Result<(Bytes, Bytes), Failure>>);
 
 impl<E: Env> Client<E> {

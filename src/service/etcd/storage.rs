@@ -50,7 +50,7 @@ impl<E: Env> Storage for NodeHost<E> {
             // The rows of several shards are only as recent as the oldest of them.
             let oldest = &Mutex::new(None);
             let page = move |range, rows_max, bytes_max| async move {
-                let op = Op::Scan { range, rows_max, bytes_max, detail, order: Order::Ascending };
+                let op = Op::Scan { range, rows_max, bytes_max, detail, order: Order::Ascending, is_part: false };
                 let Recent { rows, as_of } = self.router.send_recent(origin(queue), op, recency).await?;
                 let Answer::Rows { rows, next } = rows else { return Err(Error::unexpected_reply("a scan")) };
                 let mut oldest = lock(oldest);

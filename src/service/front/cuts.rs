@@ -7,7 +7,7 @@ use super::{Front, subject::Subject};
 use crate::{
     env::Env,
     error::{Cause, Error},
-    router::{Origin, Scanned, join_pages},
+    router::{Origin, PageRequest, Scanned, join_pages},
     types::{ClusterVersion, Incarnation, KeyRange, Order, Role, StoreId},
     wire::{CutId, CutPage, CutRow, Exported, HeldView, ScanDetail, encoded_bytes},
 };
@@ -49,6 +49,7 @@ impl<E: Env> Front<E> {
     pub async fn scan_in(
         &self,
         cut: CutId,
+        detail: ScanDetail,
         range: KeyRange,
         order: Order,
         rows_max: usize,
@@ -57,7 +58,7 @@ impl<E: Env> Front<E> {
         loop {
             let parts = self.readable(range.clone())?;
             let is_exposed = self.is_exposed(&parts);
-            let scan = self.scan_parts(cut, parts, order, rows_max, bytes_max);
+            let scan = self.scan_parts(cut, detail, parts, order, rows_max, bytes_max);
             let page = self.measured_on("scan", Subject::default(), Scanned::bytes, scan).await?;
             if !self.must_hide(is_exposed, &page).await? {
                 return Ok(page);
@@ -68,23 +69,34 @@ impl<E: Env> Front<E> {
     async fn scan_parts(
         &self,
         cut: CutId,
+        detail: ScanDetail,
         mut parts: Vec<KeyRange>,
         order: Order,
         rows_max: usize,
         bytes_max: usize,
     ) -> Result<Scanned, Error> {
-        let page = |range, rows_max, bytes_max| async move {
-            let CutPage { rows, next, .. } = self.cuts.page(cut, range, order, rows_max, bytes_max).await?;
-            Ok((rows.into_iter().filter_map(|row| Some((row.key, row.content?.0))).collect(), next))
-        };
+        let page =
+            |range, rows_max, bytes_max| self.page_in(cut, PageRequest { range, order, rows_max, bytes_max, detail });
         parts.retain(|part| part.end.is_empty() || part.start < part.end);
         join_pages(parts, order, rows_max, bytes_max, page).await
     }
 
-    /// As [`Self::scan`], of one moment. It makes a cut only if one shard cannot answer at once, and gives that cut if
-    /// there are more pages.
+    /// The rows of one shard's page in a cut, and the position of the next page.
+    pub(super) async fn page_in(
+        &self,
+        cut: CutId,
+        PageRequest { range, order, rows_max, bytes_max, detail }: PageRequest,
+    ) -> Result<(Vec<(Bytes, Bytes)>, Option<Bytes>), Error> {
+        let CutPage { rows, next, .. } = self.cuts.page_with(cut, detail, range, order, rows_max, bytes_max).await?;
+        let shown = |value| if detail == ScanDetail::Values { value } else { Bytes::new() };
+        Ok((rows.into_iter().filter_map(|row| Some((row.key, shown(row.content?.0)))).collect(), next))
+    }
+
+    /// The first page of a scan whose pages all show one moment. It makes a cut only if one shard cannot answer at once,
+    /// and gives that cut if there are more pages. `detail` is that of rows or of keys.
     pub async fn scan_consistent(
         &self,
+        detail: ScanDetail,
         range: KeyRange,
         order: Order,
         rows_max: usize,
@@ -93,7 +105,7 @@ impl<E: Env> Front<E> {
         loop {
             let parts = self.readable(range.clone())?;
             let is_exposed = self.is_exposed(&parts);
-            let (page, cut) = self.scan_at_once(&range, parts, order, rows_max, bytes_max).await?;
+            let (page, cut) = self.scan_at_once(detail, &range, parts, order, rows_max, bytes_max).await?;
             if !self.must_hide(is_exposed, &page).await? {
                 return Ok((page, cut));
             }
@@ -106,6 +118,7 @@ impl<E: Env> Front<E> {
     /// As [`Self::scan_consistent`], for the readable `parts` of `range`.
     async fn scan_at_once(
         &self,
+        detail: ScanDetail,
         range: &KeyRange,
         parts: Vec<KeyRange>,
         order: Order,
@@ -118,10 +131,8 @@ impl<E: Env> Front<E> {
                 let origin = Origin::default();
                 let only = only.clone();
                 let page = match order {
-                    Order::Ascending => self.router.page(origin, only, rows_max, bytes_max, ScanDetail::Values).await?,
-                    Order::Descending => {
-                        self.router.last_page(origin, only, rows_max, bytes_max, ScanDetail::Values).await?
-                    }
+                    Order::Ascending => self.router.page(origin, only, rows_max, bytes_max, detail).await?,
+                    Order::Descending => self.router.last_page(origin, only, rows_max, bytes_max, detail).await?,
                 };
                 if let whole @ Scanned { next: None, .. } = page {
                     return Ok((whole, None));
@@ -130,7 +141,7 @@ impl<E: Env> Front<E> {
                 return Ok((Scanned::default(), None));
             }
             let cut = self.cuts.begin(range, self.caller.name(), false).await?;
-            let page = self.scan_parts(cut, parts, order, rows_max, bytes_max).await;
+            let page = self.scan_parts(cut, detail, parts, order, rows_max, bytes_max).await;
             if let Ok(Scanned { next: Some(_), .. }) = page {
                 return Ok((page?, Some(cut)));
             }

@@ -29,12 +29,12 @@ use crate::{
     metrics::{Metrics, RedisEvent},
     planted,
     probe::probe,
-    router::{self, Answer, Router, Scanned},
+    router::{self, Answer, Router},
     status::NodeStatus,
     txn::Transactions,
-    types::{ClusterVersion, KeyRange, Order},
+    types::{ClusterVersion, KeyRange},
     watch::{Ids, Start, Subscriber, Watcher, Watches},
-    wire::{Exported, Found, HeldView, Op, Read, ScanDetail, Write, WriteId, Written},
+    wire::{Exported, Found, HeldView, Op, Read, Write, WriteId, Written},
 };
 
 /// Takes the requests of one caller.
@@ -87,6 +87,7 @@ pub(crate) struct Services<E: Env> {
     router: Router<E>,
     pub transactions: Arc<Transactions<E>>,
     pub watches: Arc<Watches<E>>,
+    pub cuts: CutCoordinator<E>,
     budget: Budget,
     access: Arc<Access>,
     metrics: Arc<Metrics>,
@@ -99,7 +100,8 @@ impl<E: Env> Services<E> {
         let transactions = Arc::new(Transactions::new(router.clone(), limits, budget.answers.clone(), metrics.clone()));
         gauge("transactions", &transactions, Transactions::unfinished);
         let watches = Arc::new(Watches::new(router.clone(), limits, access.clone(), metrics.clone(), stop.clone()));
-        Services { router, transactions, watches, budget, access, metrics, stop }
+        let cuts = CutCoordinator::new(router.clone(), limits);
+        Services { router, transactions, watches, cuts, budget, access, metrics, stop }
     }
 }
 
@@ -148,12 +150,11 @@ impl From<Overloaded> for Error {
 impl<E: Env> Front<E> {
     /// The front of a node with these services.
     pub(crate) fn over(env: E, services: Services<E>, limits: &Limits) -> Front<E> {
-        let Services { router, transactions, watches, budget, access, metrics, stop } = services;
+        let Services { router, transactions, watches, cuts, budget, access, metrics, stop } = services;
         let caller = access.caller(None);
         let parts = Parts {
             health: HealthChecker::new(router.clone()),
             recovery: RecoveryCoordinator::new(router.clone()),
-            cuts: CutCoordinator::new(router.clone(), limits),
             limits: limits.clone(),
             status: router.node().clone(),
             reserving: tokio::sync::Mutex::default(),
@@ -164,6 +165,7 @@ impl<E: Env> Front<E> {
             router,
             transactions,
             watches,
+            cuts,
             budget,
             access,
             metrics,
@@ -232,58 +234,6 @@ impl<E: Env> Front<E> {
     /// Counts an event of the Redis port.
     pub(crate) fn count_redis(&self, event: RedisEvent) {
         self.metrics.redis(event);
-    }
-
-    /// The first rows of `range` in `order` that the caller may read, or their keys alone. Ascending, also their count.
-    pub(crate) async fn scan(
-        &self,
-        detail: ScanDetail,
-        range: KeyRange,
-        order: Order,
-        rows_max: usize,
-        bytes_max: usize,
-    ) -> Result<Scanned, Error> {
-        loop {
-            let parts = self.readable(range.clone())?;
-            let is_exposed = self.is_exposed(&parts);
-            let page = self.scan_first(detail, parts, order, rows_max, bytes_max).await?;
-            if !self.must_hide(is_exposed, &page).await? {
-                return Ok(page);
-            }
-        }
-    }
-
-    /// A page of the first of `parts` in `order`. At its end `next` leads to the second one.
-    async fn scan_first(
-        &self,
-        detail: ScanDetail,
-        parts: Vec<KeyRange>,
-        order: Order,
-        rows_max: usize,
-        bytes_max: usize,
-    ) -> Result<Scanned, Error> {
-        let mut parts = parts.into_iter();
-        probe!(
-            Protocols,
-            matches!(&self.caller, Caller::User(user) if !user.grants.is_empty()),
-            "a scan is limited to the prefixes of its user"
-        );
-        let Some(first) = order.next(&mut parts) else {
-            return Ok(Scanned::default());
-        };
-        // The start of a part is a prefix, and so text as a rule. The end of a prefix often is not.
-        let start = Bytes::from(first.start.clone());
-        let subject = Subject(start.clone(), 0);
-        let scan = match order {
-            Order::Ascending => self.router.scan_for(self.origin(), first, rows_max, bytes_max, detail).boxed(),
-            Order::Descending => self.router.scan_reverse(self.origin(), first, rows_max, bytes_max, detail).boxed(),
-        };
-        let mut page = self.measured_on("scan", subject, Scanned::bytes, scan).await?;
-        if page.next.is_none() {
-            page.next =
-                order.next(&mut parts).map(|part| if order == Order::Ascending { part.start.into() } else { start });
-        }
-        Ok(page)
     }
 
     /// Deletes the keys of `range`, if the caller may write them all.

@@ -51,9 +51,7 @@ fn page<E: Env>(
 ) -> Result<Response, Full> {
     const START: &str = r#"{"rows":["#;
     let mut json = Escaped::new(front);
-    // The pages of a cut always have values.
-    let shown = |value: &Bytes| if detail == ScanDetail::Values { value.len() } else { 0 };
-    json.expect(rows.iter().map(|(key, value)| r#",{"key":"","value":""}"#.len() + key.len() + shown(value)).sum());
+    json.expect(rows.iter().map(|(key, value)| r#",{"key":"","value":""}"#.len() + key.len() + value.len()).sum());
     json.raw(START);
     for (place, (key, value)) in rows.iter().enumerate() {
         json.field(if place == 0 { r#"{"key""# } else { r#",{"key""# }, Form::Text, key)?;
@@ -89,9 +87,11 @@ struct Scan {
 /// The moment that a scan shows.
 #[derive(Clone, Copy)]
 enum Moment {
-    /// Each shard shows one of its own.
-    PerShard,
-    /// All shards show one that lies within the request.
+    /// `consistent=false`: each key shows one of its own.
+    PerKey,
+    /// The default: all keys show one that lies within the request.
+    OfResponse,
+    /// `consistent=true`: likewise, and a cut keeps it for the later pages.
     New,
     Of(CutId),
 }
@@ -103,13 +103,17 @@ pub(super) async fn scan<E: Env>(Authorized(front): Authorized<E>, uri: Uri) -> 
         Err(error) => return plain_error(&error),
     };
     let bytes_max = SCAN_BYTES_MAX.get();
-    // The pages of a cut always have values, so these wait in memory even for a count.
+    // A cut counts nothing itself, so its keys wait in memory even for a count.
+    let cut_detail = if detail == ScanDetail::Count { ScanDetail::Keys } else { detail };
     let cut_rows_max = rows_max.min(SCAN_ROWS_MAX);
     let scanned = match moment {
-        Moment::PerShard => front.scan(detail, range, order, rows_max, bytes_max).await.map(|rows| (rows, None)),
-        Moment::New => front.scan_consistent(range, order, cut_rows_max, bytes_max).await,
+        Moment::PerKey => front.scan(detail, range, order, rows_max, bytes_max).await.map(|rows| (rows, None)),
+        Moment::OfResponse => {
+            front.scan_one_moment(detail, range, order, rows_max, bytes_max).await.map(|rows| (rows, None))
+        }
+        Moment::New => front.scan_consistent(cut_detail, range, order, cut_rows_max, bytes_max).await,
         Moment::Of(cut) => {
-            front.scan_in(cut, range, order, cut_rows_max, bytes_max).await.map(|rows| (rows, Some(cut)))
+            front.scan_in(cut, cut_detail, range, order, cut_rows_max, bytes_max).await.map(|rows| (rows, Some(cut)))
         }
     };
     match scanned {
@@ -210,7 +214,8 @@ fn parameters(uri: &Uri, limits: &Limits) -> Result<Scan, ApiError> {
         (Some(false), Some(_)) => return Err(ApiError::bad("", "consistent=false and cut exclude each other")),
         (_, Some(cut)) => Moment::Of(cut),
         (Some(true), None) => Moment::New,
-        (_, None) => Moment::PerShard,
+        (None, None) if detail != ScanDetail::Count => Moment::OfResponse,
+        (_, None) => Moment::PerKey,
     };
     Ok(Scan { range, order, rows_max, moment, detail })
 }

@@ -232,6 +232,7 @@ impl<E: Env> Node<E> {
         rpc.call_prophet_locally_while(move || seal_of_calls.is_on());
         let (env, limits) = (context.env.clone(), context.config.limits.clone());
         let (transactions, watches) = (services.transactions.clone(), services.watches.clone());
+        let cuts = services.cuts.clone();
         let front = Front::over(env, services, &limits);
         let layer = etcd::layer(&front, &context.router, &context.config);
         let (peers, cursors, may_start) = (Peers::default(), Arc::<redis::Cursors>::default(), asked.signal());
@@ -248,6 +249,7 @@ impl<E: Env> Node<E> {
             users,
             transactions: transactions.clone(),
             watches,
+            cuts,
             cursors: cursors.clone(),
             contact,
             gate: Gate::new(context.clone(), issuers),

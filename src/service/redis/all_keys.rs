@@ -1,4 +1,6 @@
-//! Commands on all keys: they read page by page, so they are no moment in time.
+//! Commands on all keys. `KEYS` shows one moment. The others read page by page, and are not atomic.
+
+use std::sync::Mutex;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -10,10 +12,11 @@ use super::{
     resp::Reply,
 };
 use crate::{
-    budget::Share,
+    budget::{Full, Share},
     env::Env,
     error::Error,
-    front::Front,
+    front::{Front, Sieve},
+    mutex::lock,
     threshold::{Threshold, threshold},
     types::{ClusterVersion, KeyRange, Order},
     wire::{Op, Read, ReadDetail, ScanDetail},
@@ -99,21 +102,45 @@ pub(super) async fn census<E: Env>(front: &Front<E>) -> Result<Option<Census>, E
     Ok(Some(Census { keys: count, with_ttl: count * ttls.len() / sample.len().max(1), mean_millis }))
 }
 
+/// Keeps the keys that match a pattern, and counts their memory.
+struct Matching<'a, E: Env> {
+    batch: &'a Batch<E>,
+    pattern: &'a Pattern,
+    /// The error says why the scan was ended.
+    memory: Mutex<Result<Share, Halt>>,
+}
+
+impl<E: Env> Sieve for Matching<'_, E> {
+    fn page_limits(&self) -> (u32, u32) {
+        (ROWS.get() as u32, PAGE_BYTES as u32)
+    }
+
+    fn keeps(&self, key: &Bytes) -> bool {
+        self.pattern.matches(&empty_key::named(key.clone()))
+    }
+
+    fn hold(&self, keys: usize, bytes: usize) -> Result<(), Error> {
+        let bytes = bytes + keys * KEY_BYTES;
+        if bytes > KEYS_BYTES_MAX.min(self.batch.front.budget.answers.size()) {
+            return Err(Error::invalid("too many keys match; SCAN finds them in parts"));
+        }
+        let mut memory = lock(&self.memory);
+        if let Ok(share) = &mut *memory
+            && let Err(halt) = self.batch.count(share, bytes)
+        {
+            *memory = Err(halt);
+        }
+        if memory.is_ok() { Ok(()) } else { Err(Full.into()) }
+    }
+}
+
 /// `KEYS`.
 pub(super) async fn keys<E: Env>(batch: &Batch<E>, pattern: &Pattern) -> Result<Held, Halt> {
-    let (mut found, mut bytes, mut next) = (Vec::new(), 0, Some(Bytes::new()));
-    let mut memory = Share::default();
-    while let Some(start) = next {
-        let (keys, more) = page(&batch.front, Some(pattern), start, ROWS.get()).await?;
-        let matching = keys.into_iter().map(empty_key::named).filter(|key| pattern.matches(key));
-        found.extend(matching.inspect(|key| bytes += KEY_BYTES + key.len()).map(Reply::Text));
-        if bytes > KEYS_BYTES_MAX.min(batch.front.budget.answers.size()) {
-            return Err(Error::invalid("too many keys match; SCAN finds them in parts").into());
-        }
-        batch.count(&mut memory, bytes)?;
-        next = more;
-    }
-    Ok(Held { reply: Reply::List(found), memory })
+    let matching = Matching { batch, pattern, memory: Mutex::new(Ok(Share::default())) };
+    let found = batch.front.all_keys(pattern.range(batch.front.limits.key_bytes_max), &matching).await;
+    let memory = matching.memory.into_inner().expect("no holder panics")?;
+    let keys = found?.into_iter().map(empty_key::named).map(Reply::Text);
+    Ok(Held { reply: Reply::List(keys.collect()), memory })
 }
 
 /// `FLUSHDB`: removes the keys that the caller may write.

@@ -97,6 +97,7 @@ impl<E: Env> Router<E> {
                 bytes_max: 1,
                 detail: ScanDetail::Keys,
                 order: Order::Ascending,
+                is_part: false,
             };
             // After a failure the confirmation grows old, until a read has to be linearizable.
             self.env.spawn("confirm a replica", async move { drop(router.send(read).await) });

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use futures_util::FutureExt;
 
-use super::{Answer, Origin, Router};
+use super::{Answer, Origin, Proof, Router};
 use crate::{
     budget::PAGE_BYTES_MAX,
     env::Env,
@@ -39,7 +39,7 @@ impl Scanned {
 
     /// Bytes of its keys and values.
     pub(crate) fn bytes(&self) -> usize {
-        self.rows.iter().map(|(key, value)| key.len() + value.len()).sum()
+        bytes_of(&self.rows)
     }
 }
 
@@ -113,6 +113,7 @@ impl<E: Env> Router<E> {
                 bytes_max: PAGE_BYTES_MAX,
                 detail: ScanDetail::Size,
                 order: Order::Ascending,
+                is_part: false,
             };
             let Answer::Counted { keys: page_bytes, next: after } = self.send(op).await? else {
                 return Err(Error::unexpected_reply("a scan"));
@@ -147,7 +148,11 @@ impl<E: Env> Router<E> {
         let answer = if detail == ScanDetail::Values || self.knows(ClusterVersion::BULK) {
             probe!(Reads, detail == ScanDetail::Keys, "a scan reads keys without their values");
             probe!(Reads, detail == ScanDetail::Count, "a scan counts keys without reading their values");
-            self.send_for(origin, Op::Scan { range, rows_max, bytes_max, detail, order: Order::Ascending }).await?
+            self.send_for(
+                origin,
+                Op::Scan { range, rows_max, bytes_max, detail, order: Order::Ascending, is_part: false },
+            )
+            .await?
         } else {
             // The stores of an older cluster always send values.
             self.send_for(origin, Op::scan(range, rows_max, bytes_max)).await?.reduced_to(detail)
@@ -161,8 +166,7 @@ impl<E: Env> Router<E> {
         }
     }
 
-    /// One descending page of the last shard of `range`. Requests find their shard by their first key, and no key lies
-    /// just before an end. So this one begins at the last known boundary, and moves on while a store names a later one.
+    /// One descending page of the last shard of `range`.
     pub(crate) async fn last_page(
         &self,
         origin: Origin,
@@ -171,30 +175,82 @@ impl<E: Env> Router<E> {
         bytes_max: u32,
         detail: ScanDetail,
     ) -> Result<Scanned, Error> {
-        let mut part = range.clone();
-        loop {
-            part.start = self.routes().last_boundary(&part);
-            let op = Op::Scan { range: part.clone(), rows_max, bytes_max, detail, order: Order::Descending };
-            match self.send_for(origin, op).await? {
-                Answer::Rows { rows, next } => {
-                    let has_earlier_keys = range.start < part.start;
-                    probe!(Reads, has_earlier_keys && next.is_none(), "a reverse scan reaches the shard before");
-                    return Ok(Scanned::of_rows(rows, next.or(has_earlier_keys.then(|| part.start.into()))));
-                }
-                Answer::Range(RangeAnswer::Next(boundary)) if *part.start < *boundary && part.contains(&boundary) => {
-                    probe!(Reads, "a reverse scan learns of a later shard");
-                    // There may be many unknown shards, and each would cost a request.
-                    self.refresh();
-                    part.start = boundary.into();
-                }
-                _ => return Err(Error::unexpected_reply("a scan")),
-            }
-        }
+        let request = PageRequest { range, order: Order::Descending, rows_max, bytes_max, detail };
+        let part = self.read_part(origin, request, Proof::None).await?;
+        Ok(Scanned::of_rows(part.rows, part.next))
     }
 }
 
-/// The first rows of ascending ranges in `order`, from as many pages as it takes: at most `rows_max` rows and about
-/// `bytes_max` bytes. `page` reads a range within such limits, and gives its rows and the position of the next page.
+/// The keys and the limits of one page.
+#[derive(Clone)]
+pub(crate) struct PageRequest {
+    pub range: KeyRange,
+    pub order: Order,
+    pub rows_max: u32,
+    pub bytes_max: u32,
+    pub detail: ScanDetail,
+}
+
+/// Collects the first rows of ascending ranges in an order, from as many pages as it takes: at most `rows_max` rows
+/// and about `bytes_max` bytes.
+pub(crate) struct PageJoin {
+    ranges: std::vec::IntoIter<KeyRange>,
+    /// The keys of the present range that are not read yet.
+    rest: Option<KeyRange>,
+    order: Order,
+    rows_max: usize,
+    bytes_max: usize,
+    rows: Vec<(Bytes, Bytes)>,
+    bytes: usize,
+}
+
+impl PageJoin {
+    pub fn new(ranges: Vec<KeyRange>, order: Order, rows_max: usize, bytes_max: usize) -> PageJoin {
+        let mut ranges = ranges.into_iter();
+        let rest = order.next(&mut ranges);
+        PageJoin { ranges, rest, order, rows_max, bytes_max, rows: Vec::new(), bytes: 0 }
+    }
+
+    /// The range, the rows and the bytes for the next page. `None` if there is enough, or nothing is left.
+    pub fn wanted(&self) -> Option<(KeyRange, u32, u32)> {
+        let asked = self.rest.clone().filter(|_| self.rows.len() < self.rows_max && self.bytes < self.bytes_max)?;
+        planted!(ScanPastEnd if !self.rows.is_empty() && self.order == Order::Ascending, let asked = KeyRange { end: Vec::new(), ..asked });
+        // With a few bytes left a page would hardly get past the rows of deleted keys.
+        let bytes_left = (self.bytes_max - self.bytes).max(self.bytes_max / 16);
+        let limit = |left: usize| u32::try_from(left).unwrap_or(u32::MAX);
+        Some((asked, limit(self.rows_max - self.rows.len()), limit(bytes_left)))
+    }
+
+    /// Adds the page that was wanted, with the position of the next one.
+    pub fn push(&mut self, rows: Vec<(Bytes, Bytes)>, next: Option<&[u8]>) {
+        self.bytes += bytes_of(&rows);
+        self.rows.extend(rows);
+        // A store names the end of the range after a page that has passed a lock, and so is not of one moment.
+        let rest = self.rest.take().zip(next).and_then(|(range, next)| self.order.rest(range, next));
+        self.rest = rest.or_else(|| self.order.next(&mut self.ranges));
+    }
+
+    /// The number of rows so far, and the bytes of their keys and values.
+    pub fn size(&self) -> (usize, usize) {
+        (self.rows.len(), self.bytes)
+    }
+
+    pub fn finish(self) -> Scanned {
+        let next = self.rest.map(|rest| match (self.order, self.rows.last()) {
+            // An end is excluded, so the last key will do. Unlike a store's position it is easy to type.
+            (Order::Descending, Some((last, _))) => last.clone(),
+            _ => Bytes::copy_from_slice(self.order.beginning(&rest)),
+        });
+        Scanned::of_rows(self.rows, next)
+    }
+}
+
+/// Bytes of the keys and values of `rows`.
+pub(crate) fn bytes_of(rows: &[(Bytes, Bytes)]) -> usize {
+    rows.iter().map(|(key, value)| key.len() + value.len()).sum()
+}
+
+/// Fills a [`PageJoin`]. `page` reads a range within such limits, and gives its rows and the position of the next page.
 pub(crate) async fn join_pages<F: Future<Output = Result<(Vec<(Bytes, Bytes)>, Option<Bytes>), Error>>>(
     ranges: Vec<KeyRange>,
     order: Order,
@@ -202,32 +258,12 @@ pub(crate) async fn join_pages<F: Future<Output = Result<(Vec<(Bytes, Bytes)>, O
     bytes_max: usize,
     page: impl Fn(KeyRange, u32, u32) -> F,
 ) -> Result<Scanned, Error> {
-    let mut rows = Vec::<(Bytes, Bytes)>::new();
-    let mut bytes = 0;
-    let mut ranges = ranges.into_iter();
-    while let Some(range) = order.next(&mut ranges) {
-        let mut rest = Some(range);
-        while let Some(part) = rest {
-            if rows.len() >= rows_max || bytes >= bytes_max {
-                let next = match (order, rows.last()) {
-                    // An end is excluded, so the last key will do. Unlike a store's position it is easy to type.
-                    (Order::Descending, Some((last, _))) => last.clone(),
-                    _ => Bytes::copy_from_slice(order.beginning(&part)),
-                };
-                return Ok(Scanned::of_rows(rows, Some(next)));
-            }
-            let asked = part.clone();
-            planted!(ScanPastEnd if !rows.is_empty() && order == Order::Ascending, let asked = KeyRange { end: Vec::new(), ..asked });
-            // With a few bytes left a page would hardly get past the rows of deleted keys.
-            let bytes_left = (bytes_max - bytes).max(bytes_max / 16) as u32;
-            let (more, next) = page(asked, (rows_max - rows.len()) as u32, bytes_left).await?;
-            bytes += more.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
-            rows.extend(more);
-            // A store names the end of the range after a page that has passed a lock, and so is not of one moment.
-            rest = next.and_then(|next| order.rest(part, &next));
-        }
+    let mut join = PageJoin::new(ranges, order, rows_max, bytes_max);
+    while let Some((range, rows_max, bytes_max)) = join.wanted() {
+        let (rows, next) = page(range, rows_max, bytes_max).await?;
+        join.push(rows, next.as_deref());
     }
-    Ok(Scanned::of_rows(rows, None))
+    Ok(join.finish())
 }
 
 #[cfg(test)]

@@ -159,7 +159,14 @@ impl Cluster {
                 let end = words.after("to").map(|place| words.word(place).into());
                 let range = KeyRange { start: key.to_vec(), end: through.or(end).unwrap_or_default() };
                 let rows_max = words.number(3) as u32;
-                Op::Scan { range, rows_max, bytes_max: u32::MAX, detail: ScanDetail::Values, order: Order::Descending }
+                Op::Scan {
+                    range,
+                    rows_max,
+                    bytes_max: u32::MAX,
+                    detail: ScanDetail::Values,
+                    order: Order::Descending,
+                    is_part: false,
+                }
             }
             "export" => {
                 let store = StoreId(words.number(1));

@@ -37,6 +37,7 @@ pub fn request(rows: &Prefetcher, op: &Op, page_bytes: usize) -> Result<(), Engi
         }
         Op::Range(op) => match &**op {
             RangeOp::List { range, rows_max, bytes_max } => page(range, *rows_max, *bytes_max, Depth::Value),
+            RangeOp::Check(span) => rows.flagged((&span.range.start, &span.range.end), page_bytes / SHORT_ROW_BYTES),
             _ => Ok(()),
         },
         Op::Write(_) | Op::Split { .. } => Ok(()),

@@ -5,8 +5,10 @@
 //!   majority confirms its leader afterwards. So a pause that ends early costs a retry, and no safety
 //!   (story `a_deposed_leader_has_no_piece_of_a_cut`, check T);
 //! - writes are paused for a tenth of the time at most (asserted, check V);
-//! - while an administrator asks for a cut, no other cut begins a pause (asserted);
+//! - while an administrator asks for a cut, no other user's cut begins a pause (asserted);
 //! - few views are held, and none for long if no page is asked for (asserted, check V).
+
+mod admission;
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -15,6 +17,7 @@ use std::{
 
 use bytes::Bytes;
 
+pub use self::admission::Purpose;
 use super::{
     locks::LockTable,
     pages::{CutPageJob, CutPageRead},
@@ -47,15 +50,13 @@ const UNRESUMED_MAX: Duration = Duration::from_secs(1);
 /// After a pause, writes go on for this many times its length.
 const REST_TIMES: u32 = 9;
 
-/// The next pause is kept for an administrator for so long after a try. A coordinator tries again within a second.
-const RESERVED_MAX: Duration = Duration::from_secs(2);
-
 /// Locked keys that a piece remembers. Further ones are looked up in its view.
 const LOCKS_MAX: Threshold<usize> = threshold!("cut-locks", 256);
 
 /// A pause of writes.
 struct Pause {
     cut: CutId,
+    purpose: Purpose,
     /// The coordinator's request, until the view is taken.
     ticket: Option<Ticket>,
     /// Whether the view is taken without waiting for more entries.
@@ -68,6 +69,7 @@ struct Pause {
 }
 
 /// A shard in a cut.
+#[derive(Clone)]
 pub struct Piece {
     shard: ShardId,
     range: KeyRange,
@@ -102,6 +104,9 @@ pub struct Asked {
 /// A view with its pieces.
 struct Cut {
     view: PinnedView,
+    purpose: Purpose,
+    /// The time at which this store has pinned the view.
+    since: Instant,
     /// The shards that may become pieces, until `Resume`.
     candidates: Option<Vec<Piece>>,
     /// Shards whose leadership is being confirmed, by the token of that read.
@@ -131,6 +136,8 @@ pub struct Cuts {
     not_before: Instant,
     /// The last try of an administrator, unless it was resumed, and the time until which other cuts are refused.
     reserved: Option<(CutId, Instant)>,
+    /// Until this time shared cuts take all pauses.
+    shared_until: Instant,
     held: BTreeMap<CutId, Cut>,
     /// Requests for rows, which the next turn reads.
     asked: VecDeque<Asked>,
@@ -217,36 +224,48 @@ impl Cuts {
         CutReply::ChangedKeys(changed)
     }
 
-    /// The refusal, unless writes may pause for this cut now.
-    pub fn admit(&mut self, cut: CutId, is_admin: bool, cx: &Context) -> Option<CutReply> {
-        if is_admin {
-            // Also if this store pauses now: another may refuse, and the next try needs all of them rested.
-            self.reserved = Some((cut, cx.now + RESERVED_MAX));
-        } else if self.reserved.is_some_and(|(_, until)| cx.now < until) {
-            return Some(CutReply::Later(format!("{} keeps its next pause for an administrator's cut", cx.id)));
+    /// Makes the cut `id` from the view and the pieces of a `shared` one.
+    pub fn copy(&mut self, shared: CutId, id: CutId, purpose: Purpose, cx: &Context) -> CutReply {
+        if self.held.contains_key(&id) {
+            return self.pieces(id);
         }
-        if self.is_paused() || cx.now < self.not_before || self.held.contains_key(&cut) {
-            return Some(CutReply::Later(format!("{} has just paused for another cut", cx.id)));
+        let Some(original) = self.held.get(&shared) else { return CutReply::Over };
+        if let Some(refusal) = self.demand_slot(purpose, cx) {
+            return refusal;
         }
-        let most = cx.config.snapshots_max.max(2) - usize::from(!is_admin);
-        if self.held.len() >= most {
-            let why = format!("{} has {most} cuts already (limits.memory-max)", cx.id);
-            let remedy = format!("release one, or wait until it has been unused for {} s", SILENCE_MAX.as_secs());
-            return Some(CutReply::Later(format!("{why}; {remedy}")));
-        }
-        None
+        probe!(Cuts, "a cut is a copy of one that scans share");
+        let copy = Cut {
+            view: PinnedView::new(original.view.get()),
+            purpose,
+            since: cx.now,
+            candidates: None,
+            confirming: BTreeMap::new(),
+            pieces: original.pieces.clone(),
+            ticket: None,
+            asked: cx.now,
+        };
+        self.hold(id, copy, cx);
+        self.pieces(id)
+    }
+
+    fn hold(&mut self, id: CutId, cut: Cut, cx: &Context) {
+        let before = self.held.insert(id, cut);
+        assert!(before.is_none(), "cut {id} has two views");
+        // One slot is reserved for shared cuts.
+        invariant!(self.held.len() <= cx.config.snapshots_max.max(2) + 1, "{} cuts pin a view", self.held.len());
     }
 
     /// Pauses writes for a cut that is admitted.
-    pub fn begin_pause(&mut self, ticket: Ticket, cut: CutId, length: Duration, now: Instant) {
+    pub fn begin_pause(&mut self, ticket: Ticket, cut: CutId, purpose: Purpose, length: Duration, now: Instant) {
         assert!(!self.is_paused(), "cut {cut} pauses during another pause");
         invariant!(now >= self.not_before, "cut {cut} pauses writes before their rest is over");
         invariant!(
-            self.reserved.is_none_or(|(own, until)| own == cut || until <= now),
+            purpose == Purpose::Shared || self.reserved.is_none_or(|(own, until)| own == cut || until <= now),
             "cut {cut} takes the pause of an administrator"
         );
         let (since, until, writes, orders) = (now, now + length, Vec::new(), BTreeMap::new());
-        self.pause = Some(Pause { cut, ticket: Some(ticket), is_impatient: false, since, until, writes, orders });
+        self.pause =
+            Some(Pause { cut, purpose, ticket: Some(ticket), is_impatient: false, since, until, writes, orders });
     }
 
     /// Half of the pause for this cut is over, or all of it. Says whether the pause has to end.
@@ -360,6 +379,8 @@ impl Cuts {
         });
         let cut = Cut {
             view: PinnedView::new(view),
+            purpose: pause.purpose,
+            since: cx.now,
             candidates: Some(candidates.collect()),
             confirming: BTreeMap::new(),
             pieces: BTreeMap::new(),
@@ -367,9 +388,8 @@ impl Cuts {
             asked: cx.now,
         };
         let ticket = pause.ticket.take().expect("its view is due");
-        let before = self.held.insert(pause.cut, cut);
-        assert!(before.is_none(), "cut {} has two views", pause.cut);
-        invariant!(self.held.len() <= cx.config.snapshots_max.max(2), "{} cuts pin a view", self.held.len());
+        let id = pause.cut;
+        self.hold(id, cut, cx);
         cx.out.send_before_commit.push(Send::Cut { ticket, reply: CutReply::Paused });
     }
 
@@ -394,9 +414,10 @@ impl Cuts {
         let Asked { ticket, id, step } = asked;
         let key = match &step {
             CutStep::Effects(owner) => &owner.primary[..],
-            CutStep::Page { range, .. } | CutStep::ReversePage { range, .. } | CutStep::LockedKeys(range) => {
-                &range.start
-            }
+            CutStep::Page { range, .. }
+            | CutStep::ReversePage { range, .. }
+            | CutStep::KeysPage { range, .. }
+            | CutStep::LockedKeys(range) => &range.start,
             CutStep::Rows { keys, .. } => &keys[0],
             _ => unreachable!("only these wait for a turn"),
         };
@@ -492,6 +513,7 @@ mod tests {
         let (cut, other) = (CutId(1), CutId(2));
         let pause = Pause {
             cut,
+            purpose: Purpose::User,
             ticket: Some(Ticket(7)),
             is_impatient: false,
             since: at(0),

@@ -1,9 +1,9 @@
 //! The store's side of locks, cuts and exports: it restarts the requests that they release, calls into the raft
 //! groups for them, and quarantines the replicas in which they find damage.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
-use super::waiting::Waiting;
+use super::{cuts::Purpose, waiting::Waiting};
 use crate::{
     engine::{EngineError, Patience, View},
     planted,
@@ -66,14 +66,13 @@ impl Store {
     pub(in crate::store) fn step_cut(&mut self, ticket: Ticket, id: CutId, step: CutStep) {
         self.features.cuts.keep_alive(id, self.now);
         let reply = match step {
-            CutStep::Pause(length, is_admin) => {
-                let refusal = self.features.cuts.admit(id, is_admin, &context!(self));
-                if refusal.is_none() {
-                    // No removal is proposed during the pause.
-                    self.expire_before_cut();
-                    self.features.cuts.begin_pause(ticket, id, length, self.now);
-                }
-                refusal
+            CutStep::Pause(length, true) => self.pause(ticket, id, length, Purpose::Admin),
+            CutStep::Pause(length, false) => self.pause(ticket, id, length, Purpose::User),
+            CutStep::PauseShared(length) => self.pause(ticket, id, length, Purpose::Shared),
+            CutStep::AnnounceShared => Some(self.features.cuts.announce_shared(&mut context!(self))),
+            CutStep::Copy { shared, is_admin } => {
+                let purpose = if is_admin { Purpose::Admin } else { Purpose::User };
+                Some(self.features.cuts.copy(shared, id, purpose, &context!(self)))
             }
             CutStep::Resume => self.resume(ticket, id),
             CutStep::Pieces => Some(self.features.cuts.pieces(id)),
@@ -91,6 +90,7 @@ impl Store {
             }
             CutStep::Page { .. }
             | CutStep::ReversePage { .. }
+            | CutStep::KeysPage { .. }
             | CutStep::Effects(_)
             | CutStep::LockedKeys(_)
             | CutStep::Rows { .. } => self.features.cuts.ask(ticket, id, step, self.config.requests_max),
@@ -98,6 +98,17 @@ impl Store {
         if let Some(reply) = reply {
             self.out.send_before_commit.push(Send::Cut { ticket, reply });
         }
+    }
+
+    /// Begins the pause for a cut, or gives the refusal.
+    fn pause(&mut self, ticket: Ticket, id: CutId, length: Duration, purpose: Purpose) -> Option<CutReply> {
+        let refusal = self.features.cuts.admit(id, purpose, &context!(self));
+        if refusal.is_none() {
+            // No removal is proposed during the pause.
+            self.expire_before_cut();
+            self.features.cuts.begin_pause(ticket, id, purpose, length, self.now);
+        }
+        refusal
     }
 
     pub(in crate::store) fn end_pause(&mut self, cut: CutId) {

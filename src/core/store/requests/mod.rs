@@ -150,7 +150,7 @@ impl Store {
                     }
                 }
                 RangeOp::Delete(_) | RangeOp::RaiseGeneration { .. } => self.begin_write(request, epoch_version),
-                RangeOp::List { .. } => self.begin_read(request),
+                RangeOp::List { .. } | RangeOp::Check(_) => self.begin_read(request),
             },
             op if op.is_read() => self.begin_read(request),
             _ => self.begin_write(request, epoch_version),
@@ -376,7 +376,8 @@ impl Store {
         }
         let op = &self.waiting.get(token).expect("looked at just now").op;
         let held = self.features.exports.next_view(self.id, self.incarnation);
-        let reader = Reader { replicas: &self.replicas, shard, held, times, waited };
+        let reader =
+            Reader { replicas: &self.replicas, histories: &self.features.histories, shard, held, times, waited };
         let own = self.replicas.group(shard).filter(|_| is_as_in_view).and_then(Group::applied_machine);
         let known = own.map(|(applied, machine)| rows.with_machine(applied, machine)).transpose()?;
         // After two prefetches a read waits, since the caches may be too small for a long page.

@@ -9,7 +9,7 @@ use crate::{
     store::{Ticket, contained::contained},
     threshold::{Threshold, threshold},
     types::{Order, ShardId},
-    wire::{CutId, CutPage, CutReply, CutRow, CutStep, DataReply, HeldView},
+    wire::{CutId, CutPage, CutReply, CutRow, CutStep, DataReply, HeldView, ScanDetail},
 };
 
 /// Rows with a lock, a TTL or a write id among which one page looks for locks.
@@ -60,10 +60,16 @@ fn read_step(shard: &ShardView, time: u64, step: &CutStep, bytes: &mut usize) ->
             *bytes = effects.iter().filter_map(|(_, effect)| Some(effect.as_ref()?.change.as_ref()?.bytes())).sum();
             CutReply::Effects(effects)
         }),
-        CutStep::Page { range, rows_max, bytes_max } | CutStep::ReversePage { range, rows_max, bytes_max } => {
-            let order = Order::reversed_if(matches!(step, CutStep::ReversePage { .. }));
+        CutStep::Page { range, rows_max, bytes_max }
+        | CutStep::ReversePage { range, rows_max, bytes_max }
+        | CutStep::KeysPage { range, rows_max, bytes_max, .. } => {
+            let (detail, order) = match step {
+                CutStep::KeysPage { is_reverse, .. } => (ScanDetail::Keys, Order::reversed_if(*is_reverse)),
+                _ => (ScanDetail::Values, Order::reversed_if(matches!(step, CutStep::ReversePage { .. }))),
+            };
+            let bytes_max = SCAN_BYTES_MAX.get().min(*bytes_max as usize);
             let mut rows = Vec::new();
-            let scanned = shard.scan(range, order, SCAN_BYTES_MAX.get().min(*bytes_max as usize), |key, row| {
+            let scanned = shard.scan_for(detail, range, order, bytes_max, |key, row| {
                 let is_taken = rows.len() < *rows_max as usize;
                 if is_taken {
                     rows.extend(cut_row(key, row, time, bytes));

@@ -59,7 +59,9 @@ impl Store {
             Some(&RangeOp::RaiseGeneration { generation, .. }) => {
                 Command::RaiseGeneration { epoch_version, generation }
             }
-            Some(RangeOp::List { .. } | RangeOp::Merge(_)) => unreachable!("only these are proposed"),
+            Some(RangeOp::List { .. } | RangeOp::Check(_) | RangeOp::Merge(_)) => {
+                unreachable!("only these are proposed")
+            }
         };
         if let Command::DeleteRange { range, .. } = &command {
             invariant!(self.features.locks.locked(shard, range).next().is_none(), "{shard}: a deletion covers a lock");

@@ -7,12 +7,12 @@ use crate::{
     planted,
     raft::Group,
     shard::{self, Blocked, Content, Current, NotOwned, Page, ShardView, Since, Unread},
-    store::lifecycle::replica::Replicas,
+    store::{history::Histories, lifecycle::replica::Replicas},
     threshold::{Threshold, threshold},
     types::ShardId,
     wire::{
-        Answer, DataReply, Exported, Found, HeldView, Op, RangeAnswer, RangeOp, Read, ReadDetail, Seen, TxnAnswer,
-        TxnId, TxnOp,
+        Answer, DataReply, Exported, Found, HeldView, Op, RangeAnswer, RangeOp, Read, ReadDetail, Seen, Span,
+        TxnAnswer, TxnId, TxnOp,
     },
 };
 
@@ -33,6 +33,7 @@ pub struct Times {
 /// The facts of a read beside its view.
 pub struct Reader<'a> {
     pub replicas: &'a Replicas,
+    pub histories: &'a Histories,
     pub shard: ShardId,
     /// The view that an export names if it goes on.
     pub held: HeldView,
@@ -52,8 +53,9 @@ pub fn read(shard: &ShardView, op: &Op, reader: &Reader) -> Result<Result<DataRe
     let since = Since { overdue: times.overdue, waited };
     Ok(match op {
         Op::Read(read) => return read_key(shard, read, reader),
-        Op::Scan { range, rows_max, bytes_max, detail, order } => {
-            shard::scan(shard, range, *order, page_limits(*rows_max, *bytes_max), since, *detail)?.map(DataReply::Done)
+        Op::Scan { range, rows_max, bytes_max, detail, order, is_part } => {
+            shard::scan(shard, range, *order, page_limits(*rows_max, *bytes_max), since, *detail, *is_part)?
+                .map(DataReply::Done)
         }
         Op::Export { .. } if shard.time()? < times.logged_min => Err(Unread::Expired(Vec::new())),
         Op::Export { from, bytes_max, wants_ttls, .. } => {
@@ -72,13 +74,24 @@ pub fn read(shard: &ShardView, op: &Op, reader: &Reader) -> Result<Result<DataRe
                 seen => seen.map(|seen| TxnAnswer::Seen(seen).into()),
             }
         }
+        Op::Range(op) if let RangeOp::Check(span) = &**op => {
+            let checked = shard::check(shard, span, || has_no_changes(span, reader))?;
+            checked.map(|is_unchanged| RangeAnswer::Checked { is_unchanged }.into())
+        }
         Op::Range(op) => {
-            let RangeOp::List { range, rows_max, bytes_max } = &**op else { unreachable!("only a list is a read") };
+            let RangeOp::List { range, rows_max, bytes_max } = &**op else { unreachable!("the others are no reads") };
             let limits = page_limits(*rows_max, *bytes_max);
             shard::list(shard, range, limits, since, times.now.unwrap_or(0).max(shard.time()?))?.map(Into::into)
         }
         Op::Write(_) | Op::Split { .. } => unreachable!("only reads wait for a read index"),
     })
+}
+
+/// The history is that of the replica's newest state, which may be ahead of the view. If a split has taken keys away
+/// since then, their changes have gone with them.
+fn has_no_changes(Span { range, revision }: &Span, reader: &Reader) -> bool {
+    let has_keys = reader.replicas.descriptor(reader.shard).is_some_and(|newest| newest.range.covers(range));
+    has_keys && reader.histories.get(reader.shard).is_some_and(|history| history.has_no_changes(range, *revision))
 }
 
 fn read_key(shard: &ShardView, read: &Read, reader: &Reader) -> Result<Result<DataReply, Unread>, EngineError> {
@@ -129,9 +142,11 @@ pub fn read_page(
 pub fn bytes_of(reply: &DataReply) -> u64 {
     match reply {
         DataReply::Done(Answer::Found(Some(found), _)) => found.value.len() as u64,
-        DataReply::Done(Answer::Rows { rows, .. } | Answer::Exported(Exported { rows, .. })) => {
-            rows.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum()
-        }
+        DataReply::Done(
+            Answer::Rows { rows, .. }
+            | Answer::Range(RangeAnswer::Part { rows, .. })
+            | Answer::Exported(Exported { rows, .. }),
+        ) => rows.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum(),
         DataReply::Done(Answer::Txn(TxnAnswer::Seen(seen))) => {
             seen.iter().filter_map(|seen| Some(seen.found.as_ref()?.value.len() as u64)).sum()
         }

@@ -32,13 +32,13 @@ impl DetachedScan {
 
     /// Reads the page.
     pub fn read(&self, patience: Patience) -> ScanResult {
-        let Op::Scan { range, rows_max, bytes_max, detail, order } = &self.request.op else {
+        let Op::Scan { range, rows_max, bytes_max, detail, order, is_part } = &self.request.op else {
             unreachable!("only scans are detached")
         };
         let limits = page_limits(*rows_max, *bytes_max);
         let (rows, since) =
             (ShardView::new(&self.view, self.request.shard), Since { overdue: self.overdue, waited: None });
-        match contained(|| patience.run(|| shard::scan(&rows, range, *order, limits, since, *detail))) {
+        match contained(|| patience.run(|| shard::scan(&rows, range, *order, limits, since, *detail, *is_part))) {
             Ok(Ok(Ok(page))) => ScanResult::Page(page),
             Ok(Err(EngineError::Cold(_))) => ScanResult::Cold,
             // The store meets the same again, and knows what to do about it.

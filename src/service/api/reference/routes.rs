@@ -153,7 +153,7 @@ fn text_keys(api: &mut Description) {
         .answers::<Read>(200, "The value, or `found` is false.")
         .header(200, "ETag", "The version of the value, if the key is there.");
     api.route("GET /scan", "scan", "Reads keys in their order.")
-        .details("The rows of each shard show one moment, and in a cut those of all. A page has about 1 MB at most.")
+        .details("The rows of a response show one moment, and in a cut those of all pages. A page has about 1 MB at most.")
         .needs(Role::Client)
         .optional("query", "prefix", text(), "The beginning of the keys. It excludes `end`, except with `reverse`.")
         .optional("query", "prefix-base64", text(), "The beginning of the keys, in base64.")
@@ -168,9 +168,9 @@ fn text_keys(api: &mut Description) {
             count(10_000, 100),
             "The most rows in the page. `count-only` takes up to 1,000,000, its default.",
         )
-        .optional("query", "keys-only", flag(), "Leaves the values out. Outside a cut no store reads them.")
+        .optional("query", "keys-only", flag(), "Leaves the values out, so that no store reads them.")
         .optional("query", "count-only", flag(), "Gives only `count`, the number of keys before `next`.")
-        .optional("query", "consistent", flag(), "Shows one moment of all shards.")
+        .optional("query", "consistent", flag(), "`true` takes a cut for all pages. `false` needs none, and may show a part of a transaction, as a count does.")
         .optional("query", "cut", text(), "Shows the moment of this cut: of `POST /cuts`, or of the page before.")
         .reaches_etcd_rows()
         .answers::<Scanned>(200, "A page.");

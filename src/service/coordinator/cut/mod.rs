@@ -6,10 +6,12 @@
 //!   transaction, and waits for none (check T).
 
 mod changes;
+mod pause;
 mod pieces;
+mod shared;
 
 use std::{
-    collections::{BTreeMap, BTreeSet, btree_map::Entry},
+    collections::{BTreeMap, btree_map::Entry},
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -26,19 +28,17 @@ use crate::{
     planted,
     probe::probe,
     router::Router,
-    types::{ClusterVersion, KeyRange, Order},
-    wire::{Change, CutId, CutPage, CutReply, CutRow, CutStep, Effect, Request, Response, Ttl},
+    types::{ClusterVersion, Instant, KeyRange, Order},
+    wire::{Change, CutId, CutPage, CutReply, CutRow, CutStep, Effect, Request, Response, ScanDetail, Ttl},
 };
 
 pub(crate) use changes::CutRevisions;
+use pause::{Pacing, Refused};
 use pieces::{KnownCuts, Pieces};
+use shared::Hosting;
 
 /// The time for a store to name its pieces.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// The longest pause of writes, where `limits.cut-pause-max` is not set.
-const GROWN_PAUSE_MAX: Duration = Duration::from_secs(1);
-/// It grows by this factor after a store that lives was too late. The stores rest after each pause, so few tries fit.
-const PAUSE_GROWTH: u32 = 4;
 /// The pause before a second try. It doubles up to a second.
 const RETRY_MIN: Duration = Duration::from_millis(30);
 const RETRY_MAX: Duration = Duration::from_secs(1);
@@ -48,6 +48,8 @@ const RETRY_MAX: Duration = Duration::from_secs(1);
 pub(crate) struct CutCoordinator<E: Env> {
     router: Router<E>,
     known: Arc<Mutex<KnownCuts>>,
+    pacing: Arc<Mutex<Pacing>>,
+    hosting: Arc<Mutex<Hosting>>,
     /// `limits.cut-pause-max` of this node, and the longest pause that a slow cluster may get.
     pause_usual: Duration,
     pause_max: Duration,
@@ -55,15 +57,14 @@ pub(crate) struct CutCoordinator<E: Env> {
 
 impl<E: Env> CutCoordinator<E> {
     pub fn new(router: Router<E>, limits: &Limits) -> CutCoordinator<E> {
-        let pause_max = if limits.cut_pause_grows { GROWN_PAUSE_MAX } else { limits.cut_pause_max };
-        CutCoordinator { router, known: Arc::default(), pause_usual: limits.cut_pause_max, pause_max }
-    }
-
-    /// The pause for a first try. A leader needs the request, and two round trips for the writes under way.
-    fn first_pause(&self) -> Duration {
-        let leaders: Vec<_> = self.router.known().0.iter().filter_map(|route| Some(route.leader?.store)).collect();
-        let round_trips = BTreeSet::from_iter(leaders).into_iter().filter_map(|store| self.router.round_trip(store));
-        (self.pause_usual + 4 * round_trips.max().unwrap_or_default()).min(self.pause_max)
+        CutCoordinator {
+            router,
+            known: Arc::default(),
+            pacing: Arc::default(),
+            hosting: Arc::default(),
+            pause_usual: limits.cut_pause_max,
+            pause_max: limits.longest_cut_pause(),
+        }
     }
 
     async fn step_store(&self, address: &str, cut: CutId, step: CutStep, patience: Duration) -> Option<CutReply> {
@@ -110,63 +111,44 @@ impl<E: Env> CutCoordinator<E> {
         Box::pin(async move {
             self.router.demand_version(ClusterVersion::TRANSACTIONS)?;
             let deadline = self.router.env().now() + self.router.deadline();
-            let (mut backoff, mut pause) = (Backoff::new(RETRY_MIN, RETRY_MAX), self.first_pause());
-            let mut late = Vec::new();
+            let mut backoff = Backoff::new(RETRY_MIN, RETRY_MAX);
             loop {
-                let why = match self.try_cut(needed, user, is_admin, &mut pause, &mut late).await {
+                let why = match self.try_cut(needed, user, is_admin, deadline).await {
                     Ok(cut) => return Ok(cut),
                     Err(why) => why,
                 };
                 probe!(Cuts, "a cut lacks a piece and begins again");
-                let wait = self.router.rng().jitter(backoff.next_delay());
-                if self.router.env().now() + wait + pause >= deadline {
-                    return Err(Error::new(
-                        Cause::Unavailable,
-                        format!("the consistent snapshot of all shards has timed out: {why}"),
-                    ));
-                }
-                self.router.env().sleep(wait).await;
+                self.back_off(&mut backoff, deadline, &why).await?;
             }
         })
     }
 
-    /// Lengthens `pause` if it was too short, and notes the stores that `were_late`.
-    async fn try_cut(
-        &self,
-        needed: &KeyRange,
-        user: &str,
-        is_admin: bool,
-        pause: &mut Duration,
-        were_late: &mut Vec<String>,
-    ) -> Result<CutId, String> {
+    /// Waits for the next try of a cut, unless that would end after the `deadline`. The last one has failed for `why`.
+    async fn back_off(&self, backoff: &mut Backoff, deadline: Instant, why: &str) -> Result<(), Error> {
+        let wait = self.router.rng().jitter(backoff.next_delay());
+        if self.router.env().now() + wait + self.shortest_pause() >= deadline {
+            let why = format!("the consistent snapshot of all shards has timed out: {why}");
+            return Err(Error::new(Cause::Unavailable, why));
+        }
+        self.router.env().sleep(wait).await;
+        Ok(())
+    }
+
+    async fn try_cut(&self, needed: &KeyRange, user: &str, is_admin: bool, deadline: Instant) -> Result<CutId, String> {
         let cut = CutId::new(self.router.rng().id(), user);
-        // The others would pause for as long as such a store is awaited, and then rest many times as long.
-        let is_away = |address: &String| were_late.contains(address) && self.router.is_unresponsive_at(address);
-        let (mut silent, all): (Vec<_>, Vec<_>) = self.router.store_addresses().into_iter().partition(is_away);
-        let replies = self.step_stores(&all, cut, CutStep::Pause(*pause, is_admin), *pause * 7 / 10).await;
-        if let Some(CutReply::Later(why)) = replies.iter().flatten().find(|reply| matches!(reply, CutReply::Later(_))) {
-            self.send_step(all, cut, CutStep::End);
-            return Err(why.clone());
+        let taken = match self.take(cut, |length| CutStep::Pause(length, is_admin)).await {
+            Ok(taken) => taken,
+            Err(Refused::Later(why)) => return Err(why),
+            Err(Refused::UseShared) => return self.copy_shared(needed, user, is_admin, deadline).await,
+        };
+        let is_complete = taken.pieces.cover(needed);
+        self.adapt_pause(&taken, is_complete);
+        if !is_complete {
+            let why = taken.why_incomplete();
+            self.send_step(taken.stores, cut, CutStep::End);
+            return Err(why);
         }
-        let (paused, late) = paused_and_late(all, replies);
-        // A longer pause would not bring a store back that answers nothing.
-        let is_short = late.iter().any(|address| !self.router.is_unresponsive_at(address));
-        silent.extend(late.iter().cloned());
-        were_late.clone_from(&silent);
-        self.send_step(late, cut, CutStep::End);
-        let (pieces, _) = self.gather_pieces(&paused, cut, CutStep::Resume).await;
-        buggify!(E, Cuts, "cut-pieces-late", pieces);
-        if !pieces.cover(needed) {
-            self.send_step(paused, cut, CutStep::End);
-            if is_short {
-                *pause = (*pause * PAUSE_GROWTH).min(self.pause_max);
-            }
-            return Err(match is_short || silent.is_empty() {
-                true => "a shard has no leader, or it or its store needs more than limits.cut-pause-max".into(),
-                false => format!("a shard has no leader, and the stores at {} do not answer", silent.join(", ")),
-            });
-        }
-        lock(&self.known).insert(cut, pieces, self.router.env().now());
+        lock(&self.known).insert(cut, taken.pieces, self.router.env().now());
         Ok(cut)
     }
 
@@ -221,6 +203,7 @@ impl<E: Env> CutCoordinator<E> {
     async fn stored_page(
         &self,
         cut: CutId,
+        detail: ScanDetail,
         range: KeyRange,
         order: Order,
         rows_max: u32,
@@ -232,7 +215,11 @@ impl<E: Env> CutCoordinator<E> {
                 self.router.demand_version(ClusterVersion::REVERSE_SCANS)?;
                 part.start = lock(&self.known).last_boundary(cut, &part);
             }
-            let step = CutStep::page(part.clone(), rows_max, bytes_max, order);
+            let step = if detail != ScanDetail::Values && self.router.knows(ClusterVersion::SAFE_DEFAULTS) {
+                CutStep::KeysPage { range: part.clone(), rows_max, bytes_max, is_reverse: order == Order::Descending }
+            } else {
+                CutStep::page(part.clone(), rows_max, bytes_max, order)
+            };
             let CutReply::Page(mut page) = self.ask_piece(cut, &part.start, step).await? else {
                 return Err(Error::unexpected_reply("a cut"));
             };
@@ -259,9 +246,22 @@ impl<E: Env> CutCoordinator<E> {
         rows_max: u32,
         bytes_max: u32,
     ) -> BoxFuture<'_, Result<CutPage, Error>> {
+        self.page_with(cut, ScanDetail::Values, range, order, rows_max, bytes_max)
+    }
+
+    /// As [`Self::page`]. Unless `detail` has values, any value in the page may be empty.
+    pub fn page_with(
+        &self,
+        cut: CutId,
+        detail: ScanDetail,
+        range: KeyRange,
+        order: Order,
+        rows_max: u32,
+        bytes_max: u32,
+    ) -> BoxFuture<'_, Result<CutPage, Error>> {
         Box::pin(async move {
             self.router.demand_version(ClusterVersion::TRANSACTIONS)?;
-            let page = self.stored_page(cut, range, order, rows_max, bytes_max).await?;
+            let page = self.stored_page(cut, detail, range, order, rows_max, bytes_max).await?;
             self.resolve_locks(cut, page, order, bytes_max).await
         })
     }
@@ -304,18 +304,6 @@ impl<E: Env> CutCoordinator<E> {
         }
         Ok(page)
     }
-}
-
-/// Divides the addresses of `all` stores by their `replies` to a pause.
-fn paused_and_late(all: Vec<String>, replies: Vec<Option<CutReply>>) -> (Vec<String>, Vec<String>) {
-    let (mut paused, mut late) = (Vec::new(), Vec::new());
-    for (address, reply) in all.into_iter().zip(replies) {
-        let counts = reply == Some(CutReply::Paused);
-        planted!(CountLatePause, let counts = true);
-        if counts { &mut paused } else { &mut late }.push(address);
-    }
-    probe!(Cuts, !late.is_empty(), "a store answers the pause of a cut too late");
-    (paused, late)
 }
 
 /// A value with the rest of its TTL, after `change`.

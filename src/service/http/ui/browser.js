@@ -10,7 +10,7 @@ const rowKey = row => exactBytes(row, "key");
 
 async function scanKeys(prefix, start, more, signal) {
   const bounds = Object.entries({ "prefix-base64": prefix, "start-base64": start }).filter(([, key]) => key);
-  const query = new URLSearchParams([...bounds.map(([name, key]) => [name, btoa(key)]), ...Object.entries(more)]);
+  const query = new URLSearchParams([...bounds.map(([name, key]) => [name, btoa(key)]), ...Object.entries({ ...more, consistent: false })]);
   return (await fetched(`../scan?${query}`, signal)).json();
 }
 

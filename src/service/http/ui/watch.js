@@ -93,7 +93,7 @@ function textBehind(prefix) {
 
 async function showWatchedKeys({ prefix, signal }) {
   const range = `start=${encodeURIComponent(prefix)}&end=${encodeURIComponent(textBehind(prefix))}`;
-  const { rows, next } = await (await fetched(`../scan?${range}&limit=${KEYS_SHOWN}`, signal)).json();
+  const { rows, next } = await (await fetched(`../scan?${range}&limit=${KEYS_SHOWN}&consistent=false`, signal)).json();
   const shown = rows.filter(row => row.key.startsWith(prefix));
   at("watched").tBodies[0].replaceChildren(...shown.map(row => make("tr", "", make("td", "", shortened(row.key)), make("td", "", shortened(row.value ?? escapedBytes(exactBytes(row, "value")))))));
   setText(at("watched").caption, next?.startsWith(prefix) ? `The first ${shown.length} keys` : `Keys: ${shown.length}`);

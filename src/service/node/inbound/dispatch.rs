@@ -12,6 +12,7 @@ use super::{
     seal::Seal,
 };
 use crate::{
+    coordinator::cut::CutCoordinator,
     env::{Channel, Env, Identity, Network, NetworkEvent, Sender, Via},
     log,
     node::{
@@ -32,8 +33,8 @@ use crate::{
     types::{CallId, Fact, NodeToken, Stale, StoreId},
     watch::{Issuer, Watches},
     wire::{
-        Body, DataReply, DataRequest, EtcdMessage, JoinReply, ProphetReply, ProphetRequest, Refusal, Request, Response,
-        StoreInfo,
+        Body, CutReply, DataReply, DataRequest, EtcdMessage, JoinReply, ProphetReply, ProphetRequest, Refusal, Request,
+        Response, StoreInfo,
     },
 };
 
@@ -58,6 +59,7 @@ pub(in crate::node) struct Dispatcher<E: Env> {
     pub users: Arc<Users<E>>,
     pub transactions: Arc<Transactions<E>>,
     pub watches: Arc<Watches<E>>,
+    pub cuts: CutCoordinator<E>,
     pub cursors: Arc<Cursors>,
     pub contact: watch::Sender<Option<Identity>>,
     pub gate: Gate<E>,
@@ -168,7 +170,12 @@ impl<E: Env> Dispatcher<E> {
             matches!(
                 body,
                 Body::Request {
-                    request: Request::Data(_) | Request::Forward(_) | Request::Cut(..) | Request::Etcd(_),
+                    request: Request::Data(_)
+                        | Request::Forward(_)
+                        | Request::Cut(..)
+                        | Request::ShareCut(_)
+                        | Request::ReleaseCut(_)
+                        | Request::Etcd(_),
                     ..
                 }
             )
@@ -263,6 +270,7 @@ impl<E: Env> Dispatcher<E> {
             Request::Prophet(_) | Request::ProphetFor { .. } => Response::Prophet(ProphetReply::Later(why.into())),
             Request::Forward(_) | Request::Etcd(_) => Response::NotForwarded,
             Request::Poll(_) => Response::Polled(Err(why.into())),
+            Request::ShareCut(_) => Response::SharedCut(Err(why.into())),
             Request::Join(_) => Response::Join(JoinReply::Later(why.into())),
             // Only nodes of this cluster may ask this.
             Request::LastVersion
@@ -282,6 +290,7 @@ impl<E: Env> Dispatcher<E> {
             | Request::Works(_)
             | Request::LongLocks
             | Request::Disk(_)
+            | Request::ReleaseCut(_)
             | Request::Cut(..) => {
                 return;
             }
@@ -384,6 +393,23 @@ impl<E: Env> Dispatcher<E> {
                     transactions::step_cut(&self.context, &self.store, reply_to, cut, step);
                 }
             }
+            (Channel::Client, Request::ShareCut(needed)) => {
+                // A copy would count as a reader that never finishes.
+                if self.is_new(&sender) {
+                    let (context, cuts) = (self.context.clone(), self.cuts.clone());
+                    self.context.env.spawn("share a cut", async move {
+                        let response = Response::SharedCut(cuts.host(needed).await);
+                        context.network.reply(&via, Body::Response { call, response });
+                    });
+                }
+            }
+            (Channel::Client, Request::ReleaseCut(cut)) => {
+                // A copy would end the cut under another reader.
+                if self.is_new(&sender) {
+                    self.cuts.release(cut);
+                    self.context.network.reply(&via, Body::Response { call, response: Response::Cut(CutReply::Over) });
+                }
+            }
             (Channel::Prophet, Request::Prophet(request)) => {
                 if !self.is_repeated_command(&sender, &request) {
                     self.queue_in_prophet(reply_to, sender.identity.node, request);
@@ -478,7 +504,9 @@ impl<E: Env> Dispatcher<E> {
             // Another node may ask this one to forward to itself, where a name leads to the wrong node.
             Request::Ping => drop(reply.send(self.context.router.answer_ping())),
             Request::Forward(_) => unreachable!("a node forwards nothing through itself"),
-            Request::Etcd(_) | Request::Restore(_) => drop(reply.send(Response::NotForwarded)),
+            Request::Etcd(_) | Request::Restore(_) | Request::ShareCut(_) | Request::ReleaseCut(_) => {
+                drop(reply.send(Response::NotForwarded))
+            }
             Request::Inventory => drop(reply.send(self.inventory())),
             Request::Traffic => drop(reply.send(self.checkups.traffic())),
             Request::WallClock => drop(reply.send(self.wall_clock())),

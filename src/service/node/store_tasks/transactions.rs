@@ -35,8 +35,8 @@ pub(in crate::node) fn step_cut<E: Env>(
     cut: CutId,
     mut step: CutStep,
 ) {
-    if let CutStep::Pause(length, _) = &mut step {
-        *length = context.config.limits.cut_pause_max.min(*length);
+    if let CutStep::Pause(length, _) | CutStep::PauseShared(length) = &mut step {
+        *length = context.config.limits.longest_cut_pause().min(*length);
         let (half, env, store) = (*length / 2, context.env.clone(), store.clone());
         context.env.spawn("time a pause", async move {
             for is_over in [false, true] {

@@ -269,6 +269,10 @@ impl ProcessCluster {
 impl Cluster for ProcessCluster {
     type Env = RealEnv;
 
+    fn may_tear_scans(&self) -> bool {
+        self.knobs().old_builds
+    }
+
     fn may_ignore_write_ids(&self) -> bool {
         self.knobs().old_builds
     }

@@ -89,9 +89,9 @@ impl<G: Cluster> Teller<G> {
             Some(false) => (11, 31),
         };
         let steps = match self.rng.between(kinds.0, kinds.1) {
-            0 => return Box::pin(self.scan_plainly()).await,
+            0 | 2 | 3 => return Box::pin(self.scan_plainly()).await,
             1 => return Box::pin(self.scan_one_moment()).await,
-            2..8 => self.draw_reads(),
+            4..8 => self.draw_reads(),
             8..11 => vec![self.draw_plain()],
             11 if !self.client.cluster.may_ignore_write_ids() => return Box::pin(self.run_closure()).await,
             12..16 if speaks_redis => return Box::pin(self.watch_and_replace()).await,

@@ -1,5 +1,6 @@
-//! Scans of the keys of the transactions. A plain one reads each key by itself. One in a cut reads them all at one
-//! moment, which comes before its first answer however slowly the pages are fetched.
+//! Scans of the keys of the transactions. Each response of a plain one shows one moment, and with `consistent=false`
+//! each key has a moment of its own. One in a cut reads them all at one moment, which comes before its first answer
+//! however slowly the pages are fetched.
 
 use std::time::Duration;
 
@@ -36,15 +37,19 @@ impl<G: Cluster> Teller<G> {
         let began = self.now();
         let (order, mut start) = self.begin_scan();
         let mut end = End::Done(Vec::new());
+        let more = if self.rng.chance(0.1) { "&consistent=false" } else { "" };
+        let is_atomic = more.is_empty() && !self.client.cluster.may_tear_scans();
         while let Some(from) = start.take() {
             let asked = self.now();
-            match self.page(&from, order, "").await {
+            match self.page(&from, order, more).await {
                 Ok(page) => {
-                    let (ledger, how) =
-                        (&self.client.cluster.record().ledger, format!("a scan through node{}", self.node));
-                    for found in page.found {
-                        ledger.read(self.client.number, how.clone(), [asked, self.now()], vec![found]);
+                    let record = self.client.cluster.record();
+                    let how = format!("a scan through node{}", self.node);
+                    let keys_at_once = if is_atomic { Key::all().len() } else { 1 };
+                    for found in page.found.chunks(keys_at_once) {
+                        record.ledger.read(self.client.number, how.clone(), [asked, self.now()], found.to_vec());
                     }
+                    record.count("plain scans judged as one moment", is_atomic.into());
                     start = page.next;
                 }
                 Err(failure) => end = failure,

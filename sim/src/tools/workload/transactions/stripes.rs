@@ -4,14 +4,17 @@
 
 use std::time::Duration;
 
-use futures_util::future::join4;
-use matrixkv::types::Rng;
+use futures_util::future::join5;
+use matrixkv::{env::within, types::Rng};
 use serde_json::{Value, json};
 
 use crate::{
     check::{Invariant, reads::Write},
-    client::{Client, Observed, once},
-    cluster::call::{elements, encoded},
+    client::{Client, Observed, once, redis},
+    cluster::{
+        Cluster,
+        call::{elements, encoded},
+    },
     fault::split,
     knobs::{READERS, pick, seeded_rng},
     plan::Plan,
@@ -47,7 +50,7 @@ struct Striper {
 /// Asks until the end of `plan`. To be run on the watcher's machine.
 pub async fn ask_all(world: World, plan: Plan) {
     let client = Client::new(world.clone(), world.knobs().clients + READERS);
-    let [mut writer, mut rival, mut reader, mut scanner] = [0, 1, 2, 3].map(|nth| Striper {
+    let [mut writer, mut rival, mut reader, mut scanner, mut lister] = [0, 1, 2, 3, 4].map(|nth| Striper {
         client: client.twin(FIRST_TWIN + nth),
         rng: seeded_rng(world.knobs().seed, &format!("stripes {nth}")),
         session: format!("stripe{nth}"),
@@ -73,7 +76,16 @@ pub async fn ask_all(world: World, plan: Plan) {
             scanner.scan(node).await;
         }
     };
-    join4(writing, changing, reading, scanning).await;
+    let listing = async {
+        while let Some(node) = lister.next_round(2, until).await.filter(|_| !world.may_tear_scans()) {
+            if lister.rng.chance(0.3) {
+                lister.list_keys(node).await
+            } else {
+                lister.scan_plainly(node).await
+            };
+        }
+    };
+    join5(writing, changing, reading, scanning, listing).await;
 }
 
 /// Reports a violation unless `what` has found the same for all [`KEYS`].
@@ -168,6 +180,34 @@ impl Striper {
         demand_equal(&self.client.cluster, &format!("a consistent scan through node{node}"), found);
         self.client.cluster.record().count("stripes scanned", 1);
         self.ask(node, "DELETE", &format!("/cuts?cut={}", cut?)).await.map(drop)
+    }
+
+    /// Reads the stripe with one plain request.
+    async fn scan_plainly(&mut self, node: usize) -> Option<()> {
+        let [reverse, keys_only] = [(); 2].map(|()| self.rng.chance(0.4));
+        let page =
+            self.ask(node, "GET", &format!("/scan?prefix={PREFIX}&reverse={reverse}&keys-only={keys_only}")).await?;
+        // Long values may fill a small page.
+        if page["next"].is_null() {
+            let rows = elements(&page["rows"]);
+            let found = KEYS.map(|key| rows.iter().find(|row| row["key"] == key).map(|row| &row["value"]));
+            demand_equal(&self.client.cluster, &format!("a plain scan through node{node}"), found);
+            self.client.cluster.record().count("stripes scanned plainly", 1);
+        }
+        Some(())
+    }
+
+    /// Asks for the keys of the stripe with `KEYS`.
+    async fn list_keys(&mut self, node: usize) -> Option<()> {
+        let listing = async {
+            let mut connection = redis::connect(&self.client, node).await.ok()?;
+            redis::all_keys(&mut [&mut connection], &format!("{PREFIX}*"), None).await.ok()
+        };
+        let world = &self.client.cluster;
+        let keys = within(&self.client.env, world.knobs().request_deadline * 2, listing).await??;
+        demand_equal(world, &format!("KEYS through node{node}"), KEYS.map(|key| keys.iter().any(|own| own == key)));
+        world.record().count("stripes listed", 1);
+        Some(())
     }
 
     /// The body of an answer with status 200.
