@@ -5,7 +5,7 @@
     db.txn(when=[missing("order/7")], then=[put("order/7", "paid"), add("sold", 1)])
 
 A request goes on to the next node until one answers. Writes are sent in a client session, so a retry is never applied
-twice; that needs cluster version 12. A call that gives up raises `Refused` or `Unknown`. Threads may share a client.
+twice. A call that gives up raises `Refused` or `Unknown`. Threads may share a client.
 
 Keys and values are text. Bytes that are not UTF-8 appear as in Python's file names, by "surrogateescape".
 """

@@ -274,7 +274,7 @@ pub struct Knobs {
     /// Whether each of the `clients` both reads and writes, or does only one of these.
     #[serde(default)]
     pub mix: Mix,
-    /// Whether the nodes have `host`, `peers` and a `shutdown-delay`. A build before cluster version 13 knows none of them.
+    /// Whether the nodes have `host`, `peers` and a `shutdown-delay`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_peers: bool,
     /// Whether nodes without `peers` serve no key until the shards are replicated, as those on several machines do. It
@@ -289,8 +289,7 @@ pub struct Knobs {
     /// rolled back at its second, and upgraded for good at its third.
     #[serde(default)]
     pub old_builds: bool,
-    /// The newest cluster version that the older build knows. Seeds draw that of a release. Without this key it is 1
-    /// for an even seed, and 2 for an odd one.
+    /// The newest cluster version that the older build knows. Without this key it is that of the previous release.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub old_version: Option<ClusterVersion>,
     /// Whether clients speak the Redis protocol wherever they can, and not only where they must.
@@ -463,7 +462,7 @@ impl Knobs {
 
     /// Whether the nodes serve the Redis protocol. A build without TTLs does not know that section of the configuration.
     pub fn has_redis(&self) -> bool {
-        self.all_know(ClusterVersion::TTLS)
+        self.all_know(ClusterVersion::OLDEST)
     }
 
     /// Whether the nodes serve etcd's API.
@@ -473,7 +472,7 @@ impl Knobs {
 
     /// Whether the nodes find each other by the key `peers`.
     pub fn uses_peers(&self) -> bool {
-        self.has_peers && self.all_know(ClusterVersion::REPAIRS)
+        self.has_peers
     }
 
     /// Whether `waits_for_replicas` has its effect.
@@ -581,8 +580,7 @@ impl Knobs {
 
     /// The build with which nodes begin if there are older ones.
     pub fn old_build(&self) -> ClusterVersion {
-        let unnamed = if self.seed.is_multiple_of(2) { ClusterVersion::FIRST } else { ClusterVersion::CONDITIONS };
-        self.old_version.unwrap_or(unnamed)
+        self.old_version.unwrap_or(ClusterVersion::OLDEST)
     }
 
     /// Whether every build of the run knows `version`, so that the cluster has it from its founding on.

@@ -12,10 +12,6 @@ const PUBLIC_CRATE: &[u8] = b"matrixkv";
 #[doc(hidden)]
 #[macro_export]
 macro_rules! log_event {
-    // Code that has moved keeps the target that a release gave it.
-    ($level:ident, target: $target:literal, $($event:tt)+) => {
-        $crate::log::tracing::$level!(target: $target, $($event)+)
-    };
     ($level:ident, $($event:tt)+) => {{
         // `tracing` keeps the target in a static, so it must be a constant.
         const BYTES: [u8; $crate::log::target_len(module_path!())] = $crate::log::target(module_path!());
@@ -60,22 +56,9 @@ const fn from_separator(path: &[u8]) -> &[u8] {
     rest
 }
 
-/// The two parts of a target behind the name of the crate. The files of `node` lie in a folder for each job, and
-/// releases have given them targets without it, such as `matrixkv::node::scrub`. So that folder is left out.
-const fn without_job(path: &[u8]) -> (&[u8], &[u8]) {
-    if let [b':', b':', b'n', b'o', b'd', b'e', b':', b':', below @ ..] = path {
-        let file = from_separator(below);
-        if !file.is_empty() {
-            return (b"::node", file);
-        }
-    }
-    (&[], path)
-}
-
 #[doc(hidden)]
 pub const fn target_len(module: &str) -> usize {
-    let (parent, rest) = without_job(from_separator(module.as_bytes()));
-    PUBLIC_CRATE.len() + parent.len() + rest.len()
+    PUBLIC_CRATE.len() + from_separator(module.as_bytes()).len()
 }
 
 #[doc(hidden)]
@@ -83,10 +66,7 @@ pub const fn target<const LEN: usize>(module: &str) -> [u8; LEN] {
     let mut target = [0; LEN];
     let (head, tail) = target.split_at_mut(PUBLIC_CRATE.len());
     head.copy_from_slice(PUBLIC_CRATE);
-    let (parent, rest) = without_job(from_separator(module.as_bytes()));
-    let (middle, tail) = tail.split_at_mut(parent.len());
-    middle.copy_from_slice(parent);
-    tail.copy_from_slice(rest);
+    tail.copy_from_slice(from_separator(module.as_bytes()));
     target
 }
 
@@ -109,9 +89,9 @@ mod tests {
     }
 
     #[test]
-    fn targets_are_those_of_the_releases() {
+    fn a_target_is_the_public_path_of_its_module() {
         assert_eq!(target_of!("matrixkv_core::store::snapshot::send"), "matrixkv::store::snapshot::send");
         assert_eq!(target_of!("matrixkv_service::node::start"), "matrixkv::node::start");
-        assert_eq!(target_of!("matrixkv_service::node::damage::scrub"), "matrixkv::node::scrub");
+        assert_eq!(target_of!("matrixkv_service::node::damage::scrub"), "matrixkv::node::damage::scrub");
     }
 }

@@ -7,6 +7,7 @@ pub mod admission;
 pub mod engine;
 pub mod folder_life;
 pub mod health;
+pub mod migrate;
 pub mod prophet;
 pub mod raft;
 pub mod restore;

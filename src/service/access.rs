@@ -142,11 +142,6 @@ impl Access {
         Some(self.known().as_ref()?.by_name.values().map(|user| User::clone(user)).collect())
     }
 
-    /// Whether this node knows that the user `name` is as `user`, or that there is none.
-    pub fn knows(&self, name: &str, user: Option<&User>) -> bool {
-        self.known().as_ref().is_some_and(|users| users.by_name.get(name).map(|user| &**user) == user)
-    }
-
     fn known(&self) -> RwLockReadGuard<'_, Option<Arc<Users>>> {
         self.known.read().expect("no holder panics")
     }

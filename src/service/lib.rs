@@ -50,6 +50,6 @@ pub use matrixkv_base::{
     buggify, claim, config, gauge, invariant, log, planted, probe, released, tagged, text, threshold, types, wire,
 };
 #[cfg(feature = "server")]
-pub use matrixkv_core::{admission, engine, folder_life, health, prophet, raft, restore, shard, store};
+pub use matrixkv_core::{admission, engine, folder_life, health, migrate, prophet, raft, restore, shard, store};
 #[cfg(feature = "server")]
 pub use matrixkv_etcd as etcd_layer;

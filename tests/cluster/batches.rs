@@ -227,7 +227,7 @@ impl Proxy {
 }
 
 #[test]
-fn the_rust_client_gathers_concurrent_calls_and_falls_back_on_an_older_node() {
+fn the_rust_client_gathers_concurrent_calls_and_falls_back_without_the_route() {
     needs_linux!();
     const CALLS: usize = 40;
     let folder = Folder::new();
@@ -260,7 +260,7 @@ fn the_rust_client_gathers_concurrent_calls_and_falls_back_on_an_older_node() {
 }
 
 #[test]
-fn the_json_of_a_bench_has_numbers_and_the_words_of_each_release() {
+fn the_json_of_a_bench_has_numbers_beside_its_message() {
     let folder = Folder::new();
     let node = single(&folder, "");
     let arguments = ["-o", "json", "bench", "--clients", "2", "--keys", "10", "--seconds", "1"];
@@ -270,10 +270,7 @@ fn the_json_of_a_bench_has_numbers_and_the_words_of_each_release() {
     let [p50, p99, p999, max] = ["p50-ms", "p99-ms", "p999-ms", "max-ms"].map(|name| writes[name].as_f64().unwrap());
     let count = writes["count"].as_u64().unwrap();
     let (head, tail) = (format!("all writes         {count:>7}:"), format!("the longest {max:.1} ms"));
-    let of_0_1_3 =
-        format!("{head} half within {p50:.1} ms, 99 % within {p99:.1} ms, 99.9 % within {p999:.1} ms, {tail}");
-    let of_0_1_4 = format!("{head} p50 {p50:.1} ms, p99 {p99:.1} ms, p99.9 {p999:.1} ms, {tail}");
-    assert_eq!(writes["message"], format!("{of_0_1_3}; {of_0_1_4}"));
+    assert_eq!(writes["message"], format!("{head} p50 {p50:.1} ms, p99 {p99:.1} ms, p99.9 {p999:.1} ms, {tail}"));
     assert!(0.0 < p50 && [p50, p99, p999, max].is_sorted() && near_splits["count"] == 0, "{printed}");
     let [rate, seconds] = ["requests-per-second", "seconds"].map(|name| summary[name].as_f64().unwrap());
     assert!((rate * seconds).round() == count as f64 && summary["clients"] == 2, "{printed}");

@@ -128,16 +128,17 @@ fn a_node_without_keys_only_is_recognized_whatever_it_says() {
 }
 
 #[test]
-fn a_status_of_28b82ad_is_understood() {
-    let status = concat!(
-        r#"{"healthy":true,"stores":3,"stores-silent":0,"shards":2,"shards-unavailable":0,"shards-leaderless":0,"#,
-        r#""shards-short":0,"replicas":3,"problems":[]}"#
-    );
-    let healthy = "The cluster is healthy (stores in use: 3, shards: 2, replicas wanted: 3)\n";
-    assert_eq!(ctl_against(status, "status"), (0, healthy.into()));
-    assert_eq!(ctl_against(status, "-o json status"), (0, format!("{status}\n")));
-    let (code, text) = ctl_against(status, "status --can-stop node1");
-    assert!(code == 1 && text.contains("older build"), "{code}: {text}");
+fn a_cluster_of_an_older_release_gets_no_command() {
+    // The releases 0.1.1 and 0.1.2 name no cluster version.
+    for version in [r#"{"wire":11,"cluster-version":16}"#, r#"{"wire":11}"#] {
+        let answer =
+            move |request: &str| (200, if request.starts_with("GET /version") { version } else { "{}" }.into());
+        let output = ctl_at_mock(answer, "set k v");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.code() == Some(1) && stderr.contains("stop all nodes"), "{version}: {output:?}");
+        assert!(ctl_at_mock(answer, "health").status.success());
+    }
+    assert_eq!(ctl_against(r#"{"wire":11,"cluster-version":17}"#, "set k v").0, 0);
 }
 
 #[test]

@@ -39,8 +39,7 @@ fn a_new_leader_a_split_and_a_sweep_read_no_long_values() {
 fn a_lock_does_not_write_its_value_again() {
     needs_linux!();
     let folder = Folder::new();
-    let mut node = crate::redis::start(&folder);
-    node.wait_for_log("the data folder has format 15");
+    let node = crate::redis::start(&folder);
     done(&node, &["split", "m"]);
     let keys = ["p1", "p2", "p3", "p4", "p5", "p6"];
     let value = "v".repeat(MB as usize / 2);

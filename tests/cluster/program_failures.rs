@@ -47,7 +47,11 @@ impl Mock {
                 let number = requests.lock().unwrap().len();
                 requests.lock().unwrap().push(request.clone());
                 if let Some(status) = status(number, &request) {
-                    let body = if status == 409 { format!(r#"{{"error":"{STALE}"}}"#) } else { String::new() };
+                    let body = if status == 409 {
+                        format!(r#"{{"error":"","next-number":{}}}"#, STALE.next)
+                    } else {
+                        String::new()
+                    };
                     let head = format!("HTTP/1.1 {status} -\r\nconnection: close\r\ncontent-length: {}", body.len());
                     let _ = write!(stream, "{head}\r\n\r\n{body}");
                 }
@@ -59,7 +63,7 @@ impl Mock {
     /// Answers with these statuses, and then with the last one for ever.
     fn answering(statuses: &[u16]) -> Mock {
         let statuses = statuses.to_vec();
-        Mock::new(12, move |number, _| statuses.get(number).or(statuses.last()).copied())
+        Mock::new(17, move |number, _| statuses.get(number).or(statuses.last()).copied())
     }
 
     /// The `Idempotency-Key` of each write.
@@ -129,17 +133,12 @@ fn the_client_leaves_a_paused_node_and_returns_to_it() {
 
 #[test]
 fn a_retry_gets_the_lost_answer_and_changes_nothing() {
-    retry_after_a_lost_answer(11);
-    retry_after_a_lost_answer(12);
-}
-
-fn retry_after_a_lost_answer(cluster_version: u16) {
     let folder = Folder::new();
     let node = single(&folder, "");
     within("the node takes writes", || node.writes("other", "1"));
     let address = node.plan.address();
     // The write happens, another client replaces its value, and the answer is lost.
-    let loses_answers = Mock::new(cluster_version, move |_, request| {
+    let loses_answers = Mock::new(17, move |_, request| {
         if request.starts_with("GET /ready") {
             return Some(503);
         }
@@ -156,7 +155,7 @@ fn retry_after_a_lost_answer(cluster_version: u16) {
 
     assert_eq!(runtime.block_on(client().set_if("owner", "me", When::Absent)), Ok(true));
     assert_eq!(loses_answers.keys().len(), 1);
-    assert_eq!(loses_answers.headers("client-session")[0].is_some(), cluster_version == 12);
+    assert!(loses_answers.headers("client-session")[0].is_some());
     assert!(node.reads("owner", "later"));
     assert_eq!(runtime.block_on(client().set_if("owner", "me", When::Absent)), Ok(false), "this is another write");
 }
@@ -168,7 +167,7 @@ fn a_closure_whose_commit_loses_its_answer_runs_once() {
     let node = single(&folder, "");
     within("it serves", || node.writes("other", ""));
     let address = node.plan.address();
-    let loses_answers = Mock::new(12, move |_, request| {
+    let loses_answers = Mock::new(17, move |_, request| {
         if request.starts_with("GET") {
             return Some(if request.starts_with("GET /ready") { 503 } else { 404 });
         }
@@ -219,7 +218,6 @@ fn the_outcome_of_a_retried_write_covers_all_its_tries() {
     assert_eq!(write(&[504, 412], PATIENCE), (Ok(false), 2));
     assert_matches!(write(&[503, 403], PATIENCE), (Err(Failure::Denied(_)), 2));
     assert_matches!(write(&[504, 503, 403], PATIENCE), (Err(Failure::Unknown(_)), 3));
-    // A release that does not know `Idempotency-Key` has no `/kv/` either.
     assert_matches!(write(&[404], PATIENCE), (Err(Failure::Invalid(_)), 1));
     let short = Duration::from_millis(150);
     assert_matches!(write(&[503], short).0, Err(Failure::NotNow(_)));
@@ -251,4 +249,14 @@ fn a_write_gets_a_new_number_only_if_no_try_may_have_happened() {
     assert_eq!((result, &numbers[1..]), (Ok(()), &[numbers[0], STALE.next][..]));
     let (result, numbers) = write(&[504, 409, 200]);
     assert!(matches!(result, Err(Failure::Unknown(_))) && numbers == [numbers[0]; 2], "{result:?} {numbers:?}");
+}
+
+#[test]
+fn a_cluster_of_an_older_release_gets_no_write_that_may_be_retried() {
+    let runtime = runtime();
+    let _inside = runtime.enter();
+    let node = Mock::new(16, |_, _| Some(200));
+    let result = runtime.block_on(Client::new([&node.address]).with_retries(PATIENCE).set("key", "value"));
+    assert_matches!(result, Err(Failure::Invalid(why)) if why.contains("stop all nodes"));
+    assert_eq!(node.keys(), []);
 }

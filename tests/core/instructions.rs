@@ -80,8 +80,8 @@ impl Cluster {
                 create,
                 recover: vec![],
                 seek: vec![],
-                version: ClusterVersion::FIRST,
-                folder: ClusterVersion::FIRST,
+                version: ClusterVersion::BUILD,
+                folder: ClusterVersion::BUILD,
                 settings,
             }));
         }

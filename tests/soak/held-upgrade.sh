@@ -1,15 +1,14 @@
 #!/usr/bin/env bash
 # An upgrade from the last release is held open, used, rolled back node by node, done again and finished, while a client
-# writes and a continuous backup runs. Release 0.1.2 refuses an incremental backup of this build.
+# writes and a continuous backup runs.
 #   tests/soak/held-upgrade.sh [OLD_SERVER]
-#   RELEASE=COMMIT   an earlier release, from 0.1.2 on, without the continuous backup
 #   ACCESS=MODES     runs once for each of these words, in a network namespace:
 #     certificates   both builds have the certificates of `matrixkv cert`
 #     secret         this build has a secret that wraps their CA instead
 #     users          the nodes have users, private addresses and `trusted-networks`
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-release=${RELEASE:-39e3a0cc} access=${2:-open}
+release=39e3a0cc access=${2:-open}
 git cat-file -e "$release^{commit}" 2>/dev/null || { echo "this checkout lacks the release $release"; exit 77; }
 # shellcheck source=tests/support/nodes.sh
 . tests/support/nodes.sh
@@ -46,36 +45,14 @@ case $access in
 esac
 # The writer calls this function too.
 curl() { command curl "${curl_options[@]}" "${@/#http:/$scheme:}"; }
-# Release 0.1.2 lacks `--host` and `--peers`, so the file has each address and the node's role.
-[ "$release" != c0d92ee7 ] || start() {
-    local at=$((base + 10 * $1))
-    {
-        echo "addr-raft = \"127.0.0.1:$((at + 1))\""
-        echo "addr-client = \"127.0.0.1:$((at + 2))\""
-        echo "dir-data = \"$work/node$1\""
-        config "$1"
-        if [ "$1" -eq 3 ]; then
-            echo "external-etcd = [\"http://127.0.0.1:$((base + 4))\", \"http://127.0.0.1:$((base + 14))\"]"
-        else
-            echo "prophet-node = true"
-            echo "rpc-addr = \"127.0.0.1:$((at + 3))\""
-            echo "[prophet.embed-etcd]"
-            [ "$1" -eq 0 ] || echo "join = \"http://127.0.0.1:$((base + 5))\""
-            echo "client-urls = \"http://127.0.0.1:$((at + 4))\""
-            echo "peer-urls = \"http://127.0.0.1:$((at + 5))\""
-        fi
-    } >"$work/node$1.toml"
-    launch "$1" "$binary" --addr="$(http "$1")" --cfg="$work/node$1.toml"
-}
 all_ctl() { ctl "$all" "$@"; }
 # follow BINARY: starts the continuous backup with it, or restarts it. The number 100 belongs to no node.
 follow() {
-    [ -z "${RELEASE:-}" ] || return 0
     [ -z "${pids[100]:-}" ] || kill_hard 100
     launch 100 "$1" ctl "${ctl_options[@]}" --node "$all" backup "$work/series" --follow
 }
 has_point_after() { [ "$("$new" ctl -o json backups "$work/series" | jq '.periods[-1].to | fromdate')" -gt "$1" ]; }
-await_point() { [ -n "${RELEASE:-}" ] || within 90 "the backup has a new point" has_point_after $((EPOCHSECONDS + 1)); }
+await_point() { within 90 "the backup has a new point" has_point_after $((EPOCHSECONDS + 1)); }
 # roll BINARY: restarts the nodes with it, as the upgrade guide says, and then the backup.
 roll() {
     # `start` sees these in place of the global ones.
@@ -126,10 +103,6 @@ for node in "${nodes[@]}"; do ! is_final "$node" || fail "node$node has raised i
 
 roll "$old"
 use back
-if [ "$release" = c0d92ee7 ]; then
-    if said=$("$old" ctl --node "$all" restore "$work/held" --overwrite 2>&1); then fail "the release restores an increment"; fi
-    say "the release refuses an increment: $said"
-fi
 
 roll "$new"
 all_ctl upgrade --finish
@@ -142,9 +115,7 @@ for round in before held back final; do
     [ "$(grep -c "^$round" "$work/writer.found")" -eq 2000 ] || fail "rows of '$round' are lost"
 done
 all_ctl backup "$work/final" --verify
-if [ -z "${RELEASE:-}" ]; then
-    await_point
-    all_ctl restore "$work/series" --at latest --prefix k --to-prefix restored/k
-    sed 's|^|restored/|' "$work/writer.rows" | all_ctl verify - || fail "the continuous backup lacks writes"
-fi
+await_point
+all_ctl restore "$work/series" --at latest --prefix k --to-prefix restored/k
+sed 's|^|restored/|' "$work/writer.rows" | all_ctl verify - || fail "the continuous backup lacks writes"
 say "the upgrade was held, rolled back and finished ($access)"

@@ -5,10 +5,9 @@
 # under etcdctl.
 #   tests/soak/upgrade.sh [SIMULATOR SERVER [OLD_SERVER]]    with OLD_SERVER nothing is built
 #   ETCD=FOLDER      has etcdctl; else it comes from Debian unstable
-#   RELEASE=COMMIT   an earlier release than the last
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-release=${RELEASE:-39e3a0cc}
+release=39e3a0cc
 sim=${1:-target/release/matrixkv-sim}
 server=${2:-target/release/matrixkv}
 old=${3:-}

@@ -11,7 +11,7 @@ use clap::Args;
 use matrixkv_sim::{
     chaos::{self, Finished, Options, Server, Software, say, warn},
     foreign::{ForeignStore, TargetFile},
-    knobs::{Clients, Knobs},
+    knobs::Knobs,
     linear::write_events,
     plan::{Plan, Profile},
     plan_file::PlanFile,
@@ -234,13 +234,6 @@ impl Chaos {
     fn own(&self, folder: PathBuf) -> Result<Options, String> {
         let (mut knobs, plan, planned) = self.what()?;
         knobs.old_builds = self.old_server.is_some();
-        if !knobs.has_redis() {
-            knobs.speaks_redis = false;
-            knobs.etcd_clients = 0;
-            knobs
-                .workloads
-                .retain(|workload| !matches!(workload, Clients::Counter | Clients::Leases | Clients::Commands));
-        }
         // The real processes have no users.
         knobs.has_users = false;
         // They share one host, and `peers` tells nodes apart by their hosts.

@@ -86,7 +86,6 @@ enum Command {
     /// Run seeds in two processes each and compare their traces
     Twice(Compare),
     /// Plant bugs one at a time and see which seed finds each
-    #[command(alias = "bite")]
     Mutants(Mutants),
     /// Measure Prophet alone, with simulated stores and many shards; exit status 1 if some are not repaired or balanced
     Prophet(prophet::Prophet),

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use matrixkv::types::{ClusterVersion, ReplicaId, ShardId};
+use matrixkv::types::{ReplicaId, ShardId};
 
 use super::call::{Call, Called, elements};
 use crate::world::{State, World};
@@ -59,8 +59,7 @@ pub async fn ask(world: &World, node: usize, to_stop: Option<usize>) -> Called {
     let (call, before, began) = (Call::get(format!("/status{question}")), all_voters(world), world.now());
     let called = call.to(world, node).await;
     let (view, after) = (called.json(), all_voters(world));
-    // A cluster of older builds is judged by heartbeats, which are seconds old.
-    if called.status() != Some(200) || !world.knobs().all_know(ClusterVersion::REPORTS) {
+    if called.status() != Some(200) {
         return called;
     }
     let unchanged = || before.iter().filter(|(shard, voters)| after.get(shard) == Some(voters));

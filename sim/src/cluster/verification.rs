@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use madsim::time::sleep;
-use matrixkv::types::ClusterVersion;
 use serde_json::{Value, json};
 
 use super::{
@@ -47,8 +46,6 @@ pub async fn wait_until_sound(world: &World, limit: Duration) -> Result<(), Stri
             return Err(format!("a verification finds replicas that differ: {called}"));
         }
         let why = match called.status() {
-            // Some nodes run an older build for good.
-            Some(404) if !world.knobs().all_know(ClusterVersion::REPAIRS) => break,
             Some(200) => match see(world, &answer, must_begin) {
                 Seen::Sound => match damaged_value(world) {
                     Some((node, key)) => {

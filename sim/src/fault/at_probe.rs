@@ -17,16 +17,6 @@ use crate::{env::pause, knobs::Knobs, show, span, world::World};
 /// A probe counts as rare until a run has reached it so often.
 const RARE_HITS: u64 = 20;
 
-/// The probes that only earlier releases have. Their plans may name them, and the fault then waits as for a probe that is
-/// never reached.
-const RETIRED: &[&str] = &[
-    "a start compacts a file that is mostly free",
-    "a transaction of an etcd applier has happened after its timeout",
-    "a transaction that the shard of its first key cannot commit holds all its keys",
-    "a witness is not told what is committed",
-    "rows are read from the disk before their input reaches the store",
-];
-
 /// A fault that waits for one of some probes.
 struct Waiter {
     situations: BTreeSet<&'static str>,
@@ -150,7 +140,7 @@ impl FaultType for AtProbe {
             return Err("hit: the first one is 1".into());
         }
         let is_declared = probe::declared().iter().any(|probe| probe.situation == self.probe);
-        if is_declared || RETIRED.contains(&self.probe.as_str()) {
+        if is_declared {
             Ok(())
         } else {
             Err(format!("there is no probe {:?}; `sweep --seeds 0..1 --verbose` lists all", self.probe))

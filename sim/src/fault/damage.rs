@@ -5,7 +5,7 @@ use std::{fmt, ops::Range, path::Path, time::Duration};
 use matrixkv::{
     engine::{Batch, Engine, EngineError, Sizes, Table, View, group_key, log_key},
     raft::GroupRow,
-    types::{ClusterVersion, Rng, ShardId},
+    types::{Rng, ShardId},
     wire::{decode, encode},
 };
 use serde::{Deserialize, Serialize};
@@ -166,9 +166,6 @@ impl BitFlip {
         let may_be_another = self.part != Part::ProphetJournal;
         if let (VALUES, Some(bytes)) = (file, &aim) {
             world.rot(node, bytes.clone());
-            if !world.knobs().all_know(ClusterVersion::REPAIRS) {
-                world.intend(|intents| intents.damage.unrepairable.insert(node));
-            }
             return true;
         }
         is_aimed && (world.spoil(node, file, aim.clone()) || may_be_another && world.spoil(node, STORE, aim))

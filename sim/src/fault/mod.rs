@@ -344,7 +344,7 @@ faults! {
     Restart, Kill, KillLoop, Pause, NewPorts,
     PowerLoss, PowerLossAll, ArmedCrash, CheckpointCrash,
     CutPair, CutOneWay, Isolate, Split, Reset, Swizzle, Flapping,
-    #[serde(alias = "links")] BadLinks, BadLink, OldMessages,
+    BadLinks, BadLink, OldMessages,
     DiskStall, SlowDisk, DiskError, DiskFull, FullStart, Overload,
     ClockJump, ClockDrift, ClockFreeze,
     Damage, BitFlip, BitRot, EmptyFolder, OldFolder,

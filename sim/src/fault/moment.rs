@@ -2,7 +2,7 @@
 
 use std::{fmt, time::Duration};
 
-use matrixkv::types::{ClusterVersion, Rng};
+use matrixkv::types::Rng;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -64,9 +64,6 @@ impl Harm {
             Harm::Deaf => site.deafen(number, lasts).await,
             Harm::ArmedCrash(operation) => ArmedCrash { node, operation, down: lasts }.simulate(site).await,
             Harm::SyncError => DiskError { node, on: Access::Sync, operation: 1, down: lasts }.simulate(site).await,
-            Harm::ReadError if !site.cluster.knobs().all_know(ClusterVersion::REPAIRS) => {
-                Injected::Skipped("an older build cannot bear it")
-            }
             Harm::ReadError => {
                 ReadErrors { nodes: vec![number], at_start: false, after: 0, errors: 1 }.simulate(site).await
             }

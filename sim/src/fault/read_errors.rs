@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use matrixkv::types::{ClusterVersion, Rng};
+use matrixkv::types::Rng;
 use serde::{Deserialize, Serialize};
 
 use super::{Drawn, FaultType, Injected, Site};
@@ -63,9 +63,9 @@ impl FaultType for ReadErrors {
         format!("{} after {} reads on the nodes {:?}, {when}", self.errors, self.after, self.nodes)
     }
 
-    fn check(&self, knobs: &Knobs) -> Result<(), String> {
-        if !knobs.all_know(ClusterVersion::REPAIRS) || !(1..=ERRORS_MAX).contains(&self.errors) {
-            return Err(format!("it needs 1 to {ERRORS_MAX} errors, and no old-builds before cluster version 13"));
+    fn check(&self, _: &Knobs) -> Result<(), String> {
+        if !(1..=ERRORS_MAX).contains(&self.errors) {
+            return Err(format!("it needs 1 to {ERRORS_MAX} errors"));
         }
         Ok(())
     }

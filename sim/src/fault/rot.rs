@@ -4,7 +4,7 @@ use std::{ops::Range, time::Duration};
 
 use matrixkv::{
     engine::Table,
-    types::{ClusterVersion, KeyRange, Rng},
+    types::{KeyRange, Rng},
 };
 use serde::{Deserialize, Serialize};
 
@@ -53,8 +53,8 @@ impl FaultType for BitRot {
     }
 
     fn check(&self, knobs: &Knobs) -> Result<(), String> {
-        if knobs.replicas < 3 || !knobs.all_know(ClusterVersion::REPAIRS) {
-            return Err("it needs three replicas, and no old-builds before cluster version 13".into());
+        if knobs.replicas < 3 {
+            return Err("it needs three replicas".into());
         }
         Ok(())
     }

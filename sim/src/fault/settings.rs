@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use matrixkv::{config::ClusterSettings, types::Rng};
+use matrixkv::types::Rng;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -95,10 +95,8 @@ impl FaultType for Configure {
     const NAMES: &'static [&'static str] = &["configure"];
 
     /// The number of replicas is drawn most often, since it moves data.
-    fn draw(_: &str, _: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
-        let known =
-            Vec::from_iter(SETTINGS.into_iter().filter(|(path, ..)| knobs.all_know(ClusterSettings::since(path))));
-        let (path, valid, invalid) = if rng.chance(0.2) { SETTINGS[0] } else { pick(rng, &known) };
+    fn draw(_: &str, _: Drawn, _: &Knobs, rng: &mut Rng) -> Self {
+        let (path, valid, invalid) = if rng.chance(0.2) { SETTINGS[0] } else { pick(rng, &SETTINGS) };
         let name = path.rsplit('.').next().expect("a path has a last part");
         let key = pick(rng, &[path, name]);
         let (key, value, is_invalid) = match rng.below(20) {

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use matrixkv::types::{ClusterVersion, Rng};
+use matrixkv::types::Rng;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -69,8 +69,8 @@ impl FaultType for Upkeep {
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let (world, upkeep) = (&site.cluster, self.clone());
         Procedure::wait_for_turn(world).await;
-        if world.fewest_replicas() < 3 || self.replaces_disks && !world.knobs().all_know(ClusterVersion::REPAIRS) {
-            return Injected::Skipped("it needs three replicas of each shard, and a build that repairs disks");
+        if world.fewest_replicas() < 3 {
+            return Injected::Skipped("it needs three replicas of each shard");
         }
         let what = if self.replaces_disks { "replaces the disks of" } else { "restarts" };
         site.report(Duration::ZERO, &format!("an administrator {what} {}, one after the other", self.words()));

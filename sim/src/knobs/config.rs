@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use matrixkv::{config::Config, types::ClusterVersion};
+use matrixkv::config::Config;
 
 use super::{ETCD, Knobs, Place, REDIS, SHORT_QUEUES, saved, seeded_rng, zone};
 
@@ -12,12 +12,9 @@ impl Knobs {
         self.joiners_replicas.filter(|_| joins).unwrap_or(self.replicas)
     }
 
-    /// The keys of `[prophet.schedule]` for merges and splits by load. A build without merges does not know them.
+    /// The keys of `[prophet.schedule]` for merges and splits by load.
     fn boundary_keys(&self) -> String {
         let (millis, load) = (self.merge_after.as_millis(), self.split_load);
-        if !self.all_know(ClusterVersion::RANGES) {
-            return String::new();
-        }
         format!("merge-after = \"{millis}ms\"\nsplit-load = {load}\n")
     }
 
@@ -115,8 +112,7 @@ impl Knobs {
             reserve = self.disk_reserve(),
             raft = port + 1,
             client = port + 2,
-            redis =
-                if self.has_redis() { format!("[redis]\naddr = \"{bind}:{}\"\n", port + REDIS) } else { String::new() },
+            redis = format!("[redis]\naddr = \"{bind}:{}\"\n", port + REDIS),
             // Several nodes without TLS take users only on a trusted network.
             security = if self.has_users { "[security]\ntrusted-networks = [\"127.0.0.0/8\"]\n" } else { "" },
             etcd_api = self.etcd_api_section(place(node)),

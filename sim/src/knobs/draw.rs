@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use matrixkv::types::{ClusterVersion, Rng};
+use matrixkv::types::Rng;
 
 use super::{
     Clients, KeyShape, Knobs, LONG_DOWN_TIME, LastFault, Links, Mix, PROPHET_NODES, RARE_HEARTBEAT,
@@ -21,9 +21,6 @@ const KEYS_IN_TINY_SHARDS: usize = 6;
 
 /// The commits for which a transaction may have to wait.
 const COMMITS_IN_LINE: u32 = 50;
-
-/// The cluster versions of the releases 0.1.1 to 0.1.7. Half of the upgrades begin at the last release.
-const RELEASES: [u16; 12] = [6, 11, 13, 14, 15, 16, 17, 17, 17, 17, 17, 17];
 
 impl Knobs {
     /// The knobs of `seed` before it is aimed at its families: a cluster with few requests on short keys, and without
@@ -73,18 +70,6 @@ impl Knobs {
     pub(crate) fn allow_heavy_load(&mut self) {
         thresholds::remove_tiny(&mut self.thresholds);
         (self.cpu_slowdown, self.scrub_interval) = (self.cpu_slowdown.min(1), Duration::ZERO);
-    }
-
-    /// Lets the nodes begin with the build of a release, and takes away what that build does not know.
-    pub(crate) fn begin_with_old_builds(&mut self) {
-        let release = ClusterVersion(pick(&mut seeded_rng(self.seed, "release"), &RELEASES));
-        (self.old_builds, self.old_version) = (true, Some(release));
-        if !self.all_know(ClusterVersion::RANGES) {
-            self.merge_after = Duration::ZERO;
-        }
-        if !self.all_know(ClusterVersion::REPAIRS) {
-            self.scrub_interval = Duration::ZERO;
-        }
     }
 
     /// These knobs with a deadline in which a transaction can wait for those of all other clients. With tiny thresholds

@@ -13,9 +13,6 @@ pub(crate) const FIRST_AGE: &str = "first-shard-age";
 /// Revisions and milliseconds that lie just before the end of 32 bits, and some years of them.
 const AGES: [u64; 2] = [(1 << 32) - 100, 1 << 38];
 
-/// The thresholds that only earlier releases have. Their plans may name them, to no effect.
-const RETIRED: [&str; 1] = ["folder-version-step"];
-
 /// Each other threshold with its tiny value. No request may fail for that value in a calm cluster.
 const TINY: &[(&str, u64)] = &[
     ("admitted-bytes", 4096),
@@ -166,7 +163,7 @@ pub(super) fn draw_age(seed: u64) -> Option<(String, u64)> {
 /// Whether the server has these thresholds, and can work with their values.
 pub(crate) fn check(thresholds: &BTreeMap<String, u64>) -> Result<(), String> {
     let declared = threshold::declared();
-    for (name, value) in thresholds.iter().filter(|(name, _)| !RETIRED.contains(&name.as_str())) {
+    for (name, value) in thresholds {
         let Some(known) = declared.iter().find(|known| known.name == name) else {
             return Err(format!("{name}: there is no such threshold"));
         };
@@ -193,11 +190,6 @@ mod tests {
         let declared: Vec<_> = threshold::declared().iter().map(|declared| declared.name).collect();
         assert_eq!(BTreeSet::from_iter(&declared).len(), declared.len(), "a name is declared twice");
         assert_eq!(Vec::from_iter(drawn.keys()), declared);
-    }
-
-    #[test]
-    fn a_threshold_of_an_earlier_release_is_accepted() {
-        assert_eq!(check(&[("folder-version-step".into(), 16)].into()), Ok(()));
     }
 
     #[test]

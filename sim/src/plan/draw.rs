@@ -3,10 +3,7 @@
 
 use std::time::Duration;
 
-use matrixkv::{
-    probe,
-    types::{ClusterVersion, Rng},
-};
+use matrixkv::{probe, types::Rng};
 
 use super::{Plan, Profile, Quiet, Timed, profile::Frequency};
 use crate::{
@@ -36,10 +33,7 @@ impl Kind {
     pub(crate) fn is_possible(&self, knobs: &Knobs) -> bool {
         let fits = match self.name {
             // In a large journal no value is flushed.
-            "bit-rot" => {
-                knobs.replicas >= 3 && knobs.all_know(ClusterVersion::REPAIRS) && knobs.journal_bytes_max <= 128 << 10
-            }
-            "read-errors" => knobs.all_know(ClusterVersion::REPAIRS),
+            "bit-rot" => knobs.replicas >= 3 && knobs.journal_bytes_max <= 128 << 10,
             "add-replica" => knobs.nodes > knobs.replicas,
             "merge-at" | "merge-and-split" => knobs.shards > 1 || knobs.splits(),
             _ => true,

@@ -28,9 +28,8 @@ pub struct Described {
 
 /// The kind with this name. For the tag of a variant, which `plan --seed` prints, it is the first kind of that variant.
 pub fn find(name: &str) -> Result<&'static Described, String> {
-    let tag = if name == "links" { "bad-links" } else { name };
     let in_order = || Fault::kinds().into_iter().filter_map(|kind| KINDS.get(kind.name));
-    let found = KINDS.get(name).or_else(|| in_order().find(|kind| kind.variant.as_deref() == Some(tag)));
+    let found = KINDS.get(name).or_else(|| in_order().find(|kind| kind.variant.as_deref() == Some(name)));
     found.ok_or_else(|| {
         let names: Vec<_> = KINDS.keys().map(String::as_str).collect();
         format!("fault: there is no {name:?}{}; the kinds are {}", suggestion(name), names.join(", "))

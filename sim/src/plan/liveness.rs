@@ -27,7 +27,7 @@ pub struct Liveness {
     #[serde(with = "span")]
     pub from: Duration,
     /// The nodes that fail.
-    #[serde(alias = "ill", deserialize_with = "crate::target::read_nodes")]
+    #[serde(deserialize_with = "crate::target::read_nodes")]
     pub faulty: Vec<usize>,
 }
 

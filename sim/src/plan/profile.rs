@@ -26,8 +26,8 @@ const KNOWN: [(&str, &str); 9] = [
     ("program", include_str!("../../profiles/program.toml")),
 ];
 
-/// The name of the profile of focused runs, and the names that earlier releases had for their aimed runs.
-const FOCUSED: [&str; 3] = ["focused", "steered", "episodes"];
+/// The name of the profile of focused runs.
+const FOCUSED: &str = "focused";
 
 /// A profile.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
@@ -82,12 +82,12 @@ impl Profile {
 
     /// The profile that gives each promise a fixed share of the seeds.
     pub fn focused() -> Self {
-        FOCUSED[0].parse().expect("the built-in profiles are valid")
+        FOCUSED.parse().expect("the built-in profiles are valid")
     }
 
     /// Whether each seed gets its cluster and its faults from a situation, and not by chances.
     pub fn is_focused(&self) -> bool {
-        FOCUSED.contains(&self.name())
+        self.name() == FOCUSED
     }
 
     /// The default profile for real processes.
@@ -107,7 +107,7 @@ impl Profile {
 
     /// The names of those that come with the simulator.
     pub fn names() -> impl Iterator<Item = &'static str> {
-        KNOWN.iter().map(|(name, _)| *name).chain([FOCUSED[0]])
+        KNOWN.iter().map(|(name, _)| *name).chain([FOCUSED])
     }
 
     /// Its name, or where it was read.
@@ -264,7 +264,7 @@ impl FromStr for Profile {
 
     /// A name, or else the path of a file.
     fn from_str(text: &str) -> Result<Self, String> {
-        if FOCUSED.contains(&text) {
+        if text == FOCUSED {
             let about = "each promise in turn, in a small and busy cluster".into();
             return Ok(Profile { name: text.into(), about, ..Profile::all() });
         }

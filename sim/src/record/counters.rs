@@ -110,25 +110,20 @@ impl Counters {
         self.add(format!("working {CALLS}{function}"), has_worked.into());
     }
 
-    /// Names a function that was called often and never worked. Older builds may know only `get` and `set`.
+    /// Names a function that was called often and never worked.
     pub fn never_worked(&self) -> Option<String> {
-        let has_old_builds = self.get(AT_PRESENT_BUILD) == 0;
         let mut successes = Successes::default();
         for (name, calls) in &self.numbers {
             let Some(function) = name.strip_prefix(CALLS) else { continue };
             // Counters of workloads may begin with the same words, and lack this partner.
             let Some(&worked) = self.numbers.get(&format!("working {name}")) else { continue };
             successes.add(if matches!(function, "get" | "scan") { "reads" } else { "writes" }, *calls, worked);
-            if !has_old_builds || matches!(function, "get" | "set") {
-                successes.add(name, *calls, worked);
-            }
+            successes.add(name, *calls, worked);
         }
-        if !has_old_builds {
-            for name in ["transactions", "commands"] {
-                let [done, unmet, refused, unknown] =
-                    ["done", "unmet", "refused", "unknown"].map(|outcome| self.get(&format!("{name} {outcome}")));
-                successes.add(name, done + unmet + refused + unknown, done + unmet);
-            }
+        for name in ["transactions", "commands"] {
+            let [done, unmet, refused, unknown] =
+                ["done", "unmet", "refused", "unknown"].map(|outcome| self.get(&format!("{name} {outcome}")));
+            successes.add(name, done + unmet + refused + unknown, done + unmet);
         }
         successes.never_worked()
     }
@@ -146,9 +141,6 @@ pub const DONE: &str = "operations done";
 pub const REFUSED: &str = "operations refused";
 /// Operations of unknown outcome.
 pub const UNKNOWN: &str = "operations unknown";
-
-/// Calls in a run without older builds.
-pub const AT_PRESENT_BUILD: &str = "calls without older builds";
 
 /// The start of the name of a function's counter.
 const CALLS: &str = "calls of ";

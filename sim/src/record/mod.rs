@@ -22,7 +22,7 @@ use crate::{
     show,
 };
 
-pub use counters::{AT_PRESENT_BUILD, Counters, DONE, REFUSED, Reaches, UNKNOWN};
+pub use counters::{Counters, DONE, REFUSED, Reaches, UNKNOWN};
 pub use decode::http_in_words;
 pub use exchange::{Activity, Effect, Exchange, Note};
 pub use readable::{quoted, replace_quoted};

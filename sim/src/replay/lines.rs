@@ -74,7 +74,9 @@ pub fn messages(recording: &Recording, words: &mut Words) -> Vec<Message> {
         let (described, fate) = match frame {
             Frame::Hello(_) => (("handshake", 0, "hello".to_owned()), None),
             Frame::Refusal(why) => (("handshake", 0, format!("refusal: {why}")), None),
-            Frame::Goodbye(goodbye) => (("handshake", 0, format!("refusal: {goodbye}")), None),
+            Frame::Goodbye(goodbye) => {
+                (("handshake", 0, format!("goodbye after envelope {}", goodbye.last_taken)), None)
+            }
             Frame::Envelope(envelope) => {
                 (describe(&envelope), recording.fates.get(&(envelope.from, envelope.from_incarnation, envelope.seq)))
             }

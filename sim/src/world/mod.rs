@@ -450,7 +450,6 @@ fn first_intents(knobs: &Knobs) -> Intents {
         settings: Settings::new(&knobs.config(0, &Place::simulated).cluster),
         peers: knobs.uses_peers().then_some(knobs.prophet_nodes),
         waits_for_replicas: knobs.role_files_wait(),
-        may_lack_remnants: !knobs.all_know(ClusterVersion::REMNANTS),
         holds_upgrade: knobs.is_upgrade_held(),
         pause_max: Some(knobs.longest_pause()),
         ..Intents::default()

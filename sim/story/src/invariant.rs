@@ -9,12 +9,6 @@ pub enum Invariant {
     Linearizable,
     /// D: what was acknowledged is there after everything is healed.
     Durable,
-    /// S, O and C are parts of L. No check reports them, and the plans of older releases may name them.
-    Set,
-    /// See [`Self::Set`].
-    Order,
-    /// See [`Self::Set`].
-    Comeback,
     /// E: at most one leader a term in each group, and no replica goes back on its term or its vote.
     Election,
     /// M: a committed entry never changes.
@@ -77,9 +71,6 @@ impl Invariant {
         match self {
             Invariant::Linearizable => "not linearizable",
             Invariant::Durable => "acknowledged write lost",
-            Invariant::Set => "wrong elements in a set",
-            Invariant::Order => "reads go back",
-            Invariant::Comeback => "deleted value is back, or value gone",
             Invariant::Election => "unsafe election",
             Invariant::LogMatching => "logs differ",
             Invariant::Applied => "replicas differ",
@@ -111,9 +102,6 @@ impl Invariant {
         match self {
             Invariant::Linearizable => "L",
             Invariant::Durable => "D",
-            Invariant::Set => "S",
-            Invariant::Order => "O",
-            Invariant::Comeback => "C",
             Invariant::Election => "E",
             Invariant::LogMatching => "M",
             Invariant::Applied => "A",

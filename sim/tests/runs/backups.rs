@@ -12,7 +12,7 @@ use matrixkv_sim::{
     workload::{Backups, Transactions},
 };
 
-use crate::support::{at_least, busy, millis, must_hold, patient, secs, splitting};
+use crate::support::{at_least, millis, must_hold, patient, secs, splitting};
 
 /// Aims at `backup`: a cluster with a user and a changed setting, whose shards split and whose leaders die.
 #[test]
@@ -63,16 +63,6 @@ pub fn each_point_of_a_continuous_backup_shows_its_cut() {
     let report = must_hold(knobs, plan);
     at_least(&report, "points compared with a full backup", 1);
     at_least(&report, "backups restored", 1);
-}
-
-/// No node gets a newer build, so the cluster keeps version 1, and refuses the read that finds a reserved range.
-#[test]
-fn a_cluster_of_the_first_version_is_backed_up() {
-    let knobs = Knobs { nodes: 3, starts: vec![millis(0); 3], clients: 1, old_builds: true, ..patient(busy(8)) };
-    let knobs =
-        Knobs { think_max: millis(400), ..knobs }.with(Backups { backs_up: true, increments: 0, ..Backups::default() });
-    assert_eq!(knobs.old_build().0, 1);
-    at_least(&must_hold(knobs, Plan::empty(secs(8))), "backups restored", 1);
 }
 
 #[test]

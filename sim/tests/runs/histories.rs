@@ -9,7 +9,7 @@ use std::{
 
 use matrixkv_sim::{
     linear::{Budget, History, Verdict, check_operations},
-    record::{AT_PRESENT_BUILD, Counters},
+    record::Counters,
 };
 use serde_json::Value;
 
@@ -199,7 +199,6 @@ fn a_plan_whose_deletes_never_worked_is_no_pass() {
 #[test]
 fn the_counter_of_a_workload_is_not_taken_for_a_function() {
     let mut counters = Counters::default();
-    counters.add(AT_PRESENT_BUILD, 1);
     counters.add("calls of a gathering client", 20);
     assert_eq!(counters.never_worked(), None);
 }

@@ -76,7 +76,10 @@ fn a_plan_may_name_each_probe_of_the_release() {
     let names = fs::read_to_string(Path::new(RELEASE).join("probes.txt")).unwrap();
     assert!(!names.is_empty());
     let refused = Vec::from_iter(names.lines().filter(|name| !name.starts_with('#') && plan_aimed_at(name).is_err()));
-    assert!(refused.is_empty(), "add these probes to RETIRED in sim/src/fault/at_probe.rs: {refused:#?}");
+    assert!(
+        refused.is_empty(),
+        "plans of the release may name these probes; a deliberate break removes them from probes.txt: {refused:#?}"
+    );
     assert!(plan_aimed_at("no release has this probe").is_err());
 }
 

@@ -112,7 +112,7 @@ fn a_search_that_would_test_nothing_is_refused() {
 
 #[test]
 fn a_hunt_repeats_its_seeds_and_ends_with_what_it_never_reached() {
-    let mut hunt = Search::start("gaps", "", "hunt --jobs 1 --seed 8 --profile steered", "");
+    let mut hunt = Search::start("gaps", "", "hunt --jobs 1 --seed 8 --profile focused", "");
     hunt.signal_after("seed 8: ok", Signal::INT);
     let lines = hunt.ends_with(130, "INTERRUPTED: ");
     let lists = |name: &str| lines.iter().any(|line| line.trim() == name);

@@ -10,7 +10,6 @@ use super::{
     kind::{Kind, Setting},
     units::TB,
 };
-use crate::types::ClusterVersion;
 
 /// The shortest heartbeat interval that a short down-time can cause. With a shorter one a store would do little else.
 const HEARTBEAT_MIN: Duration = Duration::from_millis(100);
@@ -114,27 +113,6 @@ impl ClusterSettings {
             ("prophet.schedule.avoid-leaders", Field::Names(&mut self.avoid_leaders)),
             ("prophet.schedule.prefer-leaders", Field::Labels(&mut self.prefer_leaders)),
         ]
-    }
-
-    /// These settings without those that a cluster of this version cannot have.
-    pub fn known_in(&self, version: ClusterVersion) -> ClusterSettings {
-        let mut known = self.clone();
-        if version < ClusterVersion::RANGES {
-            (known.merge_after, known.split_load) = (super::MERGE_AFTER_IF_MISSING, super::SPLIT_LOAD_IF_MISSING);
-        }
-        if version < ClusterVersion::REPAIRS {
-            (known.avoid_leaders, known.prefer_leaders) = Default::default();
-        }
-        known
-    }
-
-    /// The version that the setting `key` needs.
-    pub fn since(key: &str) -> ClusterVersion {
-        match key.strip_prefix("prophet.schedule.").unwrap_or(key) {
-            "merge-after" | "split-load" => ClusterVersion::RANGES,
-            "avoid-leaders" | "prefer-leaders" => ClusterVersion::REPAIRS,
-            _ => ClusterVersion::FIRST,
-        }
     }
 
     /// Every setting with its key and its value.

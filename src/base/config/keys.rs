@@ -489,9 +489,9 @@ crate::tagged_fields!(ClusterSettings {
 });
 
 /// `merge_after` in a cluster or an encoding without that setting. It never changes, whatever a file's default is.
-pub(crate) const MERGE_AFTER_IF_MISSING: Duration = Duration::from_secs(3600);
+pub const MERGE_AFTER_IF_MISSING: Duration = Duration::from_secs(3600);
 /// `split_load` in a cluster or an encoding without that setting. It never changes either.
-pub(crate) const SPLIT_LOAD_IF_MISSING: u64 = 3000;
+pub const SPLIT_LOAD_IF_MISSING: u64 = 3000;
 
 impl Config {
     /// `host:port` at which other members of Prophet reach this one.

@@ -1,7 +1,7 @@
-//! The bytes and sentences of released builds, and their conversions to and from the types in memory.
+//! The bytes of released builds, and their conversions to and from the types in memory.
 //!
 //! Those builds could not add a field to a row or a message, so they hid new facts in values that cannot occur, such as
-//! a grant of an impossible prefix, or in a sentence. These forms are on disks and older nodes expect them, so they are
+//! a grant of an impossible prefix. These forms are on disks and the previous release expects them, so they are
 //! still written. No other code knows them (`tests/tidy/released.rs`).
 //!
 //! **This folder is frozen.** A new fact is a [tagged field](crate::tagged) or a new variant, and needs no change here.
@@ -9,7 +9,6 @@
 
 #![allow(clippy::needless_update, reason = "`..blank()` fills the fields that a type gains later")]
 
-mod causes;
 mod checkup;
 pub mod garbage;
 pub mod greeting;

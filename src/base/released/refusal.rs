@@ -1,4 +1,4 @@
-//! A released refusal is a variant with a sentence. The causes that came later are [in those sentences](super::causes).
+//! A released refusal is a variant with a sentence. The causes that came later have a variant of their own.
 
 use serde::{Deserialize, Serialize};
 
@@ -21,7 +21,7 @@ pub(super) enum Form {
     KeyIsBusy(String),
     Locked,
     Lost(String),
-    /// Any refusal, and whether tagged fields follow. Since [`crate::types::ClusterVersion::CAUSES`].
+    /// Any refusal, and whether tagged fields follow.
     Any(Cause, String, bool),
 }
 

@@ -33,4 +33,4 @@ pub use time::{Instant, Steady};
 pub use user::{Grant, OldToken, Role, User};
 #[doc(hidden)]
 pub use user_edit::{Rights, UserEdit};
-pub use version::ClusterVersion;
+pub use version::{ClusterVersion, FULL_STOP, OldCluster};

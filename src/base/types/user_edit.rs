@@ -10,7 +10,7 @@ use super::{Grant, OldToken, Role, User};
 /// Old tokens that one user may have at a time. Every node has them in memory.
 const OLD_TOKENS_MAX: usize = 8;
 
-/// A change of a user. Since [`super::ClusterVersion::USER_EDITS`].
+/// A change of a user.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum UserEdit {
     /// Replaces its token.

@@ -1,5 +1,4 @@
-//! The use of shards, from which Prophet decides on merges and on splits by load. Since
-//! [`crate::types::ClusterVersion::RANGES`].
+//! The use of shards, from which Prophet decides on merges and on splits by load.
 
 use std::time::Duration;
 

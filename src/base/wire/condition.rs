@@ -1,4 +1,4 @@
-//! How well a node works, and Prophet's verdict on it. Since [`crate::types::ClusterVersion::REPAIRS`].
+//! How well a node works, and Prophet's verdict on it.
 
 use std::{fmt, time::Duration};
 

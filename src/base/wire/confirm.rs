@@ -1,6 +1,5 @@
-//! The messages by which stores confirm reads, for many shards at once. Since [`ClusterVersion::DIRECT_READS`].
+//! The messages by which stores confirm reads, for many shards at once.
 //!
-//! [`ClusterVersion::DIRECT_READS`]: crate::types::ClusterVersion::DIRECT_READS
 
 use serde::{Deserialize, Serialize};
 

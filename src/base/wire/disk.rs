@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use super::{Leaderless, LockOwner};
 use crate::types::{ShardId, StoreId};
 
-/// A request to a store's node. Since [`crate::types::ClusterVersion::REPAIRS`].
+/// A request to a store's node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DiskRequest {
     /// The row of `key` with this hash, from a replica of `shard`.
@@ -28,7 +28,7 @@ pub enum DiskRequest {
     Discard,
     /// The hashes of all replicas.
     Hashes,
-    /// The rows that the store has kept of former replicas. Since [`crate::types::ClusterVersion::REMNANTS`].
+    /// The rows that the store has kept of former replicas.
     Remnants,
     /// A page of the write locks in the store's replicas. Since [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     Locks {

@@ -5,8 +5,6 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::types::ClusterVersion;
-
 /// A change that may depend on the old value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Edit {
@@ -23,14 +21,6 @@ pub enum Edit {
 }
 
 impl Edit {
-    /// The first version of a cluster whose nodes know it.
-    pub fn since(&self) -> ClusterVersion {
-        match self {
-            Edit::Put(_) | Edit::Remove => ClusterVersion::FIRST,
-            Edit::Keep | Edit::Append(_) | Edit::Add(_) => ClusterVersion::TTLS,
-        }
-    }
-
     /// The bytes of the value that it has.
     pub fn bytes(&self) -> usize {
         match self {

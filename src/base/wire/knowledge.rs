@@ -35,7 +35,7 @@ pub struct Knowledge {
     pub members: Vec<MemberInfo>,
     /// The version of the cluster.
     pub version: ClusterVersion,
-    /// `None` before [`ClusterVersion::REPORTS`].
+    /// `None` if none of these nodes has one yet.
     pub policy: Option<Policy>,
 }
 

@@ -1,5 +1,5 @@
 //! The encodings of requests and replies. Earlier builds added a form for each new kind of read and write. Those forms
-//! are in logs, and older nodes send and expect them, so they are converted here, and no other code tells them apart.
+//! are in logs and in messages, so they are converted here, and no other code tells them apart.
 //!
 //! Invariants:
 //! - a request is encoded in the shortest form that expresses it, and a reply in the form of its detail;
@@ -175,32 +175,17 @@ enum OpForm<'a> {
 }
 
 impl Op {
-    /// The first version of a cluster whose nodes know its encoding.
+    /// The first version of a cluster whose nodes know its encoding, from [`ClusterVersion::OLDEST`] on.
     #[inline]
     pub fn since(&self) -> ClusterVersion {
         match OpForm::of(self) {
             OpForm::Once(Once(.., id)) if id.has_name() => ClusterVersion::SAFE_DEFAULTS,
-            OpForm::Once(Once(.., id)) if id.may_spill() => ClusterVersion::ID_BUCKETS,
-            OpForm::Once(Once(.., id)) if id.user_of_key().is_some() => ClusterVersion::USER_WRITE_IDS,
-            OpForm::Once(Once(.., id)) if id.sequence().is_some() => ClusterVersion::SESSIONS,
-            OpForm::Update(Update(_, _, _, Ttl::Until { .. }, _))
-            | OpForm::Once(Once(_, _, _, Ttl::Until { .. }, _)) => ClusterVersion::TRANSACTIONS,
             OpForm::Txn(op) => op.since(),
-            OpForm::Get(_) | OpForm::Set(_) | OpForm::Delete(_) => ClusterVersion::FIRST,
-            OpForm::Scan(..) | OpForm::Export(..) | OpForm::Split(_) => ClusterVersion::FIRST,
-            OpForm::GetVersioned(_) | OpForm::Conditional(_) => ClusterVersion::CONDITIONS,
-            OpForm::GetTimed(_) => ClusterVersion::TTLS,
-            OpForm::Update(Update(_, _, edit, ..)) => edit.since().max(ClusterVersion::TTLS),
-            OpForm::Once(_) => ClusterVersion::WRITE_IDS,
-            OpForm::ExportTimed(..) => ClusterVersion::REPORTS,
             OpForm::Range(op) if matches!(**op.as_ref(), RangeOp::RaiseGeneration { .. } | RangeOp::Check(_)) => {
                 ClusterVersion::SAFE_DEFAULTS
             }
-            OpForm::Range(_) => ClusterVersion::RANGES,
-            OpForm::ScanKeys(..) | OpForm::Count(..) | OpForm::Presplit(_) => ClusterVersion::BULK,
-            OpForm::Size(..) => ClusterVersion::ETCD_FIGURES,
-            OpForm::ReverseScan(..) => ClusterVersion::REVERSE_SCANS,
             OpForm::Part(..) => ClusterVersion::SAFE_DEFAULTS,
+            _ => ClusterVersion::OLDEST,
         }
     }
 }
@@ -442,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_keep_their_bytes_and_their_cluster_versions() {
+    fn requests_keep_their_bytes() {
         use {Ttl::*, WriteDetail::*};
         let read = |detail| Op::Read(Read { key: "k".into(), detail });
         let op = |when, edit, ttl, detail| Op::Write(write(when, edit, ttl, detail));
@@ -458,32 +443,34 @@ mod tests {
             order,
             is_part,
         };
-        let requests: [(Op, &[u8], u16); 20] = [
-            (read(ReadDetail::Value), b"\x00\x01k", 1),
-            (Op::set("k".into(), "v".into()), b"\x01\x01k\x01v", 1),
-            (Op::delete("k".into()), b"\x02\x01k", 1),
-            (Op::scan(range.clone(), 8, 9), b"\x03\x01a\x01z\x08\x09", 1),
-            (keys(Order::Ascending, false), b"\x0e\x01a\x01z\x08\x09", 14),
-            (keys(Order::Descending, false), b"\x12\x01a\x01z\x08\x09\x01", 16),
-            (keys(Order::Descending, true), b"\x13\x01a\x01z\x08\x09\x01\x01", 18),
-            (export(Some(VIEW), false), b"\x04\x01k\x01\x03\x04\x05\x09", 1),
-            (Op::Split { key: "k".into(), pins: true }, b"\x05\x01k", 1),
-            (read(ReadDetail::Version), b"\x06\x01k", 2),
-            (op(When::Always, put(), Forever, Version), b"\x07\x01k\x00\x00\x01v", 2),
-            (op(When::Version(7), Edit::Remove, Forever, Version), b"\x07\x01k\x03\x07\x01", 2),
-            (read(ReadDetail::Ttl), b"\x08\x01k", 3),
-            (op(When::Always, put(), Forever, Number), b"\x09\x01k\x00\x01\x01v\x01\x00", 3),
-            (op(When::Present, Edit::Keep, Millis(9), OldValue), b"\x09\x01k\x02\x00\x02\x09\x01", 3),
-            (op(When::Absent, Edit::Remove, Forever, OldValue), b"\x09\x01k\x01\x02\x01\x01", 3),
-            (op(When::Always, Edit::Append("v".into()), Keep, Number), b"\x09\x01k\x00\x03\x01v\x00\x00", 3),
-            (op(When::Always, Edit::Add(-2), Keep, Number), b"\x09\x01k\x00\x04\x03\x00\x00", 3),
-            (Op::Write(once), b"\x0a\x01k\x01\x00\x01v\x02\x090123456789abcdef", 6),
-            (export(None, true), b"\x0b\x01k\x00\x09", 7),
+        let requests: [(Op, &[u8]); 19] = [
+            (read(ReadDetail::Value), b"\x00\x01k"),
+            (Op::set("k".into(), "v".into()), b"\x01\x01k\x01v"),
+            (Op::delete("k".into()), b"\x02\x01k"),
+            (Op::scan(range.clone(), 8, 9), b"\x03\x01a\x01z\x08\x09"),
+            (keys(Order::Ascending, false), b"\x0e\x01a\x01z\x08\x09"),
+            (keys(Order::Descending, false), b"\x12\x01a\x01z\x08\x09\x01"),
+            (export(Some(VIEW), false), b"\x04\x01k\x01\x03\x04\x05\x09"),
+            (Op::Split { key: "k".into(), pins: true }, b"\x05\x01k"),
+            (read(ReadDetail::Version), b"\x06\x01k"),
+            (op(When::Always, put(), Forever, Version), b"\x07\x01k\x00\x00\x01v"),
+            (op(When::Version(7), Edit::Remove, Forever, Version), b"\x07\x01k\x03\x07\x01"),
+            (read(ReadDetail::Ttl), b"\x08\x01k"),
+            (op(When::Always, put(), Forever, Number), b"\x09\x01k\x00\x01\x01v\x01\x00"),
+            (op(When::Present, Edit::Keep, Millis(9), OldValue), b"\x09\x01k\x02\x00\x02\x09\x01"),
+            (op(When::Absent, Edit::Remove, Forever, OldValue), b"\x09\x01k\x01\x02\x01\x01"),
+            (op(When::Always, Edit::Append("v".into()), Keep, Number), b"\x09\x01k\x00\x03\x01v\x00\x00"),
+            (op(When::Always, Edit::Add(-2), Keep, Number), b"\x09\x01k\x00\x04\x03\x00\x00"),
+            (Op::Write(once), b"\x0a\x01k\x01\x00\x01v\x02\x090123456789abcdef"),
+            (export(None, true), b"\x0b\x01k\x00\x09"),
         ];
-        for (op, bytes, since) in requests {
+        for (op, bytes) in requests {
             assert_bytes(&op, bytes);
-            assert_eq!(op.since(), ClusterVersion(since), "{op:?}");
+            assert_eq!(op.since(), ClusterVersion::OLDEST, "{op:?}");
         }
+        let part = keys(Order::Descending, true);
+        assert_bytes(&part, b"\x13\x01a\x01z\x08\x09\x01\x01");
+        assert_eq!(part.since(), ClusterVersion::SAFE_DEFAULTS);
     }
 
     #[test]

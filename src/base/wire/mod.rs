@@ -153,18 +153,17 @@ pub enum Body {
     },
     /// Questions and answers that confirm reads.
     Confirm(Vec<Confirmation>),
-    /// Raft messages of several shards. Since [`crate::types::ClusterVersion::DIRECT_READS`].
+    /// Raft messages of several shards.
     Rafts(Vec<RaftMessage>),
-    /// Asks a store for its addresses, over the connection that the store has dialled. Since
-    /// [`crate::types::ClusterVersion::SESSIONS`]. To a node that joins or registers it says that the cluster has
-    /// moved, so that the node must hear of an address before it calls there. Older builds ignore it on those channels.
+    /// Asks a store for its addresses, over the connection that the store has dialled. To a node that joins or
+    /// registers it says that the cluster has moved, so that the node must hear of an address before it calls there.
+    /// Older builds ignore it on those channels.
     AskAddresses,
     /// The answer: the sending store, as Prophet described it last.
     Addresses(Box<StoreInfo>),
-    /// The state of the sending store's disk: when it changes, and with each [`Self::Alive`] while it is full. Since
-    /// [`crate::types::ClusterVersion::REPAIRS`].
+    /// The state of the sending store's disk: when it changes, and with each [`Self::Alive`] while it is full.
     Fullness(Fullness),
-    /// As [`Self::MemberRemoved`], for a member that is to join again. Since [`crate::types::ClusterVersion::RESTORES`].
+    /// As [`Self::MemberRemoved`], for a member that is to join again.
     MemberReplaced(ReplicaId),
     /// As [`Self::Alive`], with the sender's wall clock. Since [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     AliveAt {
@@ -247,11 +246,11 @@ pub enum Request {
     LastVersion,
     /// From a node whose folder continues that version: the receiver remembers the sender's version instead.
     NewVersion,
-    /// To any node: its state at this moment. Since [`crate::types::ClusterVersion::REPORTS`].
+    /// To any node: its state at this moment.
     Checkup,
     /// To a store, before a recovery: all that its node holds and knows.
     Inventory,
-    /// To a store or a member of Prophet: whether it answers. Since `ClusterVersion::REPORTS`, as are the next two.
+    /// To a store or a member of Prophet: whether it answers.
     Ping,
     /// To a store: send this on, and the answer back.
     Forward(Box<Forward>),
@@ -262,37 +261,34 @@ pub enum Request {
         /// Its request.
         request: ProphetRequest,
     },
-    /// To a store: the counts of its node's requests. Since [`crate::types::ClusterVersion::REPORTS`].
+    /// To a store: the counts of its node's requests.
     Traffic,
-    /// To a store: whether its node still coordinates this transaction. Since
-    /// [`crate::types::ClusterVersion::TRANSACTIONS`], as are the next two.
+    /// To a store: whether its node still coordinates this transaction.
     Works(TxnId),
     /// To a store: the locks that last too long in the shards that it leads.
     LongLocks,
     /// To a store: a step of a cut.
     Cut(CutId, CutStep),
-    /// To a store: the changes of some keys. Since [`crate::types::ClusterVersion::RANGES`].
+    /// To a store: the changes of some keys.
     Poll(Box<Poll>),
-    /// To a store: the key of a cursor of Redis's `SCAN` that its node has issued. Since
-    /// [`crate::types::ClusterVersion::SESSIONS`].
+    /// To a store: the key of a cursor of Redis's `SCAN` that its node has issued.
     ScanCursor(u64),
-    /// To a store: whether it knows of the run of a node that a watch token names. Since
-    /// [`crate::types::ClusterVersion::SESSIONS`].
+    /// To a store: whether it knows of the run of a node that a watch token names.
     KnowsIssuer(u64),
-    /// To a store: a question about its disk. Since [`crate::types::ClusterVersion::REPAIRS`].
+    /// To a store: a question about its disk.
     Disk(DiskRequest),
-    /// To a store: the origin of its node's load. Since [`crate::types::ClusterVersion::REPAIRS`].
+    /// To a store: the origin of its node's load.
     Top,
-    /// To a store: a call of the etcd layer. Since [`crate::types::ClusterVersion::ETCD`].
+    /// To a store: a call of the etcd layer.
     Etcd(EtcdMessage),
-    /// To a store: the samples and events that the sender lacks. Since [`crate::types::ClusterVersion::TELEMETRY`].
+    /// To a store: the samples and events that the sender lacks.
     Telemetry(TelemetryCursor),
-    /// To any node: its part in a restore from snapshots. Since [`crate::types::ClusterVersion::RESTORES`].
+    /// To any node: its part in a restore from snapshots.
     Restore(Box<RestoreQuestion>),
     /// To a store: whether its node goes by the [`Policy`] with this stamp, or by a later one. If not, it asks Prophet
-    /// at once. Since [`crate::types::ClusterVersion::USER_EDITS`].
+    /// at once.
     KnowsPolicy(u64),
-    /// To a store: the requests of its node's clients, by shard. Since [`crate::types::ClusterVersion::SHARD_LOAD`].
+    /// To a store: the requests of its node's clients, by shard.
     ShardLoad,
     /// To a store: its node's wall clock. Since [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     WallClock,
@@ -391,7 +387,6 @@ pub enum Response {
     /// To [`Request::KnowsPolicy`].
     KnowsPolicy(bool),
     /// To [`Request::Ping`]: the node runs, but its store has stood still for an election timeout, as on a hung disk.
-    /// Since [`crate::types::ClusterVersion::STALLS`].
     Stalled,
     /// To [`Request::ShardLoad`], with the store that answers.
     ShardLoad(crate::types::StoreId, Box<ShardLoad>),

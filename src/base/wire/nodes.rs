@@ -95,7 +95,7 @@ impl Default for StoreInfo {
 /// A node's port for etcd's clients.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum EtcdPort {
-    /// The node has not said, as none does before [`ClusterVersion::ETCD_MEMBERS`].
+    /// The node has not said.
     #[default]
     Unknown,
     /// The node has none.

@@ -125,12 +125,11 @@ pub enum ProphetRequest {
     Operators,
     /// Why Prophet leaves this shard as it is.
     Explain(ShardId),
-    /// The health of the cluster.
+    /// Unused. It keeps the numbers of later variants.
     Health,
     /// To a member that knows no leader: how long is its log?
     LogEnd,
-    /// To a member that knows no leader: the members on the nodes with these names are lost for good. If they are most
-    /// voters, it goes on alone.
+    /// Unused. It keeps the numbers of later variants.
     GoOnAlone(Vec<String>),
     /// All users. The answer has none if the sender knows them.
     Users {
@@ -141,7 +140,7 @@ pub enum ProphetRequest {
     PutUser(User),
     /// Removes the user of that name.
     RemoveUser(String),
-    /// The leader's part of a diagnosis. Since [`ClusterVersion::REPORTS`].
+    /// The leader's part of a diagnosis.
     Oversight,
     /// The decisions of administrators. The answer has none if the sender knows them.
     Policy {
@@ -150,32 +149,32 @@ pub enum ProphetRequest {
     },
     /// To any member: its metadata, and the stores that have looked for a leader there.
     Knowledge,
-    /// As [`Self::GoOnAlone`]. The member first takes over what it has missed.
+    /// To a member without a leader: most members are on the `lost` nodes, so it is to go on alone. It first takes over
+    /// what it has missed.
     CatchUpAndGoOn {
         /// The names of the lost nodes.
         lost: Vec<String>,
         /// The knowledge of all nodes that are left.
         knowledge: Box<Knowledge>,
     },
-    /// The use of a store's shards. Since [`ClusterVersion::RANGES`], as are the next two.
+    /// The use of a store's shards.
     Activity(Box<Activity>),
     /// Whether an administrator may merge the shard that begins at this key into the one before it. The answer is
     /// [`ProphetReply::Accepted`] or the reason against it, and nothing changes yet.
     MayMerge(Vec<u8>),
     /// The keys that get too many requests.
     HotKeys,
-    /// The stores that are slow. A store adds its own condition. Since [`ClusterVersion::REPAIRS`].
+    /// The stores that are slow. A store adds its own condition.
     SlowStores(Option<super::Condition>),
-    /// Changes the user of that name. Since [`ClusterVersion::USER_EDITS`].
+    /// Changes the user of that name.
     EditUser(String, UserEdit),
-    /// A backup was completed at this second since 1970. Since [`ClusterVersion::LAST_BACKUP`], as is the next one.
+    /// A backup was completed at this second since 1970.
     NoteBackup(u64),
     /// The time of the last backup.
     LastBackup,
-    /// The heartbeat of a store that has remnants, with the first [`Leaderless::MAX`] of them. Since
-    /// [`ClusterVersion::REMNANTS`].
+    /// The heartbeat of a store that has remnants, with the first [`Leaderless::MAX`] of them.
     StoreHeartbeatWithRemnants(Box<StoreHeartbeat>, Vec<Leaderless>),
-    /// A continuous backup can restore this second since 1970. Since [`ClusterVersion::POINTS`], as is the next one.
+    /// A continuous backup can restore this second since 1970.
     NotePoint(u64),
     /// The time of the last point of a continuous backup.
     LastPoint,
@@ -277,7 +276,7 @@ pub enum ProphetReply {
     },
     /// To [`ProphetRequest::Explain`]: sentences.
     Explained(Vec<String>),
-    /// To [`ProphetRequest::Health`].
+    /// Unused. It keeps the numbers of later variants.
     Health(Health),
     /// To [`ProphetRequest::LogEnd`]: term and index of the last entry.
     LogEnd((u64, u64)),
@@ -305,8 +304,22 @@ pub enum ProphetReply {
     LastBackup(Option<u64>),
     /// To [`ProphetRequest::StoreHeartbeatWithRemnants`], if some of their keys are served.
     StoreWithServedKeys(StoreOrders, Vec<ServedKeys>),
-    /// As [`Self::Refused`], with the cause. Since [`ClusterVersion::CAUSES`].
+    /// As [`Self::Refused`], with the cause.
     RefusedFor(ProphetRefusal, String),
+}
+
+impl ProphetReply {
+    /// The answer to the heartbeat of a store that an administrator has removed.
+    pub fn store_removed(store: StoreId) -> ProphetReply {
+        let text = format!("{store} was removed from the cluster by an administrator");
+        ProphetReply::RefusedFor(ProphetRefusal::StoreRemoved, text)
+    }
+
+    /// The refusal of a merge at a key inside `shard`.
+    pub fn no_boundary(shard: ShardId) -> ProphetReply {
+        let text = format!("key: no border between two shards is there; it is in {shard}");
+        ProphetReply::RefusedFor(ProphetRefusal::NoBoundary, text)
+    }
 }
 
 /// The answer to a store's heartbeat.
@@ -401,7 +414,7 @@ pub struct OperatorInfo {
     pub outcome: String,
     /// Milliseconds since it began or ended.
     pub age_ms: u64,
-    /// How it has ended; `None` while it runs. Since [`ClusterVersion::CAUSES`].
+    /// How it has ended; `None` while it runs.
     pub end: Option<OperatorEnd>,
 }
 
@@ -419,6 +432,18 @@ pub enum OperatorEnd {
     Replaced,
     /// It was cancelled for another reason.
     Cancelled,
+}
+
+impl OperatorEnd {
+    /// Its text. That of a cancelled operator is followed by the reason.
+    pub const fn text(self) -> &'static str {
+        match self {
+            OperatorEnd::Done => "done",
+            OperatorEnd::Overtaken => "cancelled: the membership changed otherwise",
+            OperatorEnd::Replaced => "replaced by another one",
+            OperatorEnd::Cancelled => "cancelled",
+        }
+    }
 }
 
 /// A decision about a store, as administrators see it.
@@ -455,6 +480,13 @@ pub enum JoinReply {
     Later(String),
     /// Never: the request contradicts what Prophet knows.
     Refused(String),
-    /// Never: the member of this data folder has left for good. Since [`ClusterVersion::CAUSES`].
+    /// Never: the member of this data folder has left for good.
     Removed(String),
+}
+
+impl JoinReply {
+    /// The answer to a data folder whose member has left for good.
+    pub fn removed() -> JoinReply {
+        JoinReply::Removed("this member was removed from Prophet; with an empty data folder it can join again".into())
+    }
 }

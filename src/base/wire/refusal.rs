@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     tagged::Tagged,
-    types::{ShardId, ShardRoute},
+    types::{ShardId, ShardRoute, StoreId},
 };
 
 /// The answer to a request that did not happen.
@@ -38,12 +38,11 @@ pub enum RefusalCause {
     Invalid,
     /// The read panicked, as it would on every other store.
     Panicked,
-    /// The key takes no more writes with an id until it has forgotten some. Older releases name no wait.
+    /// The key takes no more writes with an id until it has forgotten some.
     KeyIsBusy(Option<BusyKey>),
     /// A transaction has locked the key for as long as the request could wait.
     Locked,
-    /// No replica has a sound copy of a value that the request needs. Since
-    /// [`crate::types::ClusterVersion::REPAIRS`].
+    /// No replica has a sound copy of a value that the request needs.
     Lost,
     /// A disk has no space for the write.
     DiskFull,
@@ -66,6 +65,28 @@ pub struct StaleNumber {
 pub struct BusyKey {
     /// The wait until it can.
     pub seconds: u64,
+}
+
+impl fmt::Display for StaleNumber {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "client-session: this attempt changed nothing, since its number is acknowledged, expired or that of another \
+             request; the next valid number is {}",
+            self.next
+        )
+    }
+}
+
+impl fmt::Display for BusyKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "the key cannot remember this Idempotency-Key for another {} s, since it has too many, or a split has parted it \
+             from them; a Client-Session has no such limit",
+            self.seconds
+        )
+    }
 }
 
 impl Refusal {
@@ -98,6 +119,18 @@ impl Refusal {
     /// The store came to the request after its deadline.
     pub fn too_late() -> Refusal {
         Refusal::unavailable("the request waited in this store until its sender gave up".into())
+    }
+
+    /// The disk of `store` has only so many bytes `available`.
+    pub fn disk_full(store: StoreId, available: u64, reserve: u64) -> Refusal {
+        let text = format!("the disk of {store} has {available} bytes free; limits.disk-reserve is {reserve}");
+        Refusal::new(RefusalCause::DiskFull, text)
+    }
+
+    /// The disk of the follower on `store` is full, and the other replicas of `shard` are no majority.
+    pub fn follower_disk_full(store: StoreId, shard: ShardId) -> Refusal {
+        let text = format!("the disk of {store} is full (limits.disk-reserve), so {shard} has no majority with space");
+        Refusal::new(RefusalCause::DiskFull, text)
     }
 
     /// The routes in this refusal.

@@ -1,5 +1,4 @@
-//! The results of a transaction, as a shard keeps them for its retries. Since
-//! [`crate::types::ClusterVersion::REPLAYS`].
+//! The results of a transaction, as a shard keeps them for its retries.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

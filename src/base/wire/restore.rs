@@ -1,5 +1,4 @@
-//! The messages with which nodes agree on a restore from snapshots of their volumes. Since
-//! [`crate::types::ClusterVersion::RESTORES`].
+//! The messages with which nodes agree on a restore from snapshots of their volumes.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,4 @@
 //! The samples and events that nodes copy from each other, so that the console can explain the past of a dead node.
-//! Since [`crate::types::ClusterVersion::TELEMETRY`].
 
 use std::collections::BTreeMap;
 
@@ -23,19 +22,6 @@ pub struct TelemetryPage {
     pub now: i64,
     /// The runs that have such records, each with its records in ascending order of their numbers.
     pub runs: Vec<(RunInfo, Vec<Record>)>,
-}
-
-impl TelemetryPage {
-    /// Gives each event a kind that builds before [`crate::types::ClusterVersion::OUTAGES`] can read.
-    pub fn use_old_kinds(&mut self) {
-        for record in self.runs.iter_mut().flat_map(|(_, records)| records) {
-            match &mut record.content {
-                Recorded::Event(kind @ EventKind::Outage, _) => *kind = EventKind::Node,
-                Recorded::Event(kind @ (EventKind::Split | EventKind::Merge), _) => *kind = EventKind::Move,
-                Recorded::Event(..) | Recorded::Sample(_) => {}
-            }
-        }
-    }
 }
 
 /// The description of a run.
@@ -105,7 +91,7 @@ pub enum EventKind {
     Decision,
     /// A command of an administrator.
     Command,
-    /// An outage of shards has begun or ended. Since [`crate::types::ClusterVersion::OUTAGES`], as those below.
+    /// An outage of shards has begun or ended.
     Outage,
     /// A shard has split.
     Split,

@@ -1,4 +1,4 @@
-//! The origin of a node's load, and its slow requests. Since [`crate::types::ClusterVersion::REPAIRS`].
+//! The origin of a node's load, and its slow requests.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ pub struct Top {
     pub slow: Vec<SlowRequest>,
 }
 
-/// The shards that a node's clients have used lately. Since [`crate::types::ClusterVersion::SHARD_LOAD`].
+/// The shards that a node's clients have used lately.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardLoad {
     /// The time over which the requests were counted.

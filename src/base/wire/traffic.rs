@@ -1,4 +1,4 @@
-//! The counts of a node's requests, from which the consoles of older builds draw their charts.
+//! The counts of a node's requests, from which the console draws its charts.
 
 use std::time::Duration;
 

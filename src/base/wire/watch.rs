@@ -1,4 +1,4 @@
-//! A node asks stores for the changes of keys. Since [`crate::types::ClusterVersion::RANGES`].
+//! A node asks stores for the changes of keys.
 //!
 //! For a key the revision only grows, whichever shard has it. So a range and a revision name a position in the changes
 //! of these keys that every replica understands, also after splits and merges.

@@ -75,8 +75,8 @@ impl WriteId {
         WriteId { hash, scope, ..WriteId::blank() }
     }
 
-    /// This `Idempotency-Key` as that of `user`, since [`crate::types::ClusterVersion::USER_WRITE_IDS`]. The id of a
-    /// session has its user already. The hash stays, so that [`Self::is_same_write`] finds a try without a user.
+    /// This `Idempotency-Key` as that of `user`. The id of a session has its user already. The hash stays, so that
+    /// [`Self::is_same_write`] finds a try without a user.
     pub fn of_user(self, user: &str) -> WriteId {
         match self.scope {
             Scope::Anyone => WriteId { scope: Scope::User(xxh3_64(user.as_bytes())), ..self },
@@ -138,8 +138,7 @@ impl WriteId {
         self.keeps_results
     }
 
-    /// This id, with or without the leave to keep it in a [bucket](Self::bucket). A node gives that leave since
-    /// [`crate::types::ClusterVersion::ID_BUCKETS`]. The id of a session needs none.
+    /// This id, with or without the leave to keep it in a [bucket](Self::bucket). The id of a session needs none.
     pub fn spilling(self, may_spill: bool) -> WriteId {
         WriteId { may_spill: may_spill && self.is_kept_in_row(), ..self }
     }

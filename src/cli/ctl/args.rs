@@ -58,12 +58,8 @@ pub enum Output {
 /// The commands. A STORE is the name of its node or the number of the store.
 #[derive(Debug, Subcommand)]
 pub enum CtlCommand {
-    /// [`Self::Diagnose`] without its option, for programs that call [`super::ctl`].
-    #[command(skip)]
-    Status,
     /// Show whether the cluster is healthy, and how to fix each problem. Exit code 5 if it is not healthy
-    #[command(name = "status")]
-    Diagnose {
+    Status {
         /// Check instead whether all shards and Prophet keep a majority if NODE stops now. Exit code 5 if not
         #[arg(long, value_name = "NODE")]
         can_stop: Option<String>,
@@ -76,26 +72,6 @@ pub enum CtlCommand {
     /// The commands for keys.
     #[command(flatten)]
     Keys(KeyCommand),
-    /// [`KeyCommand::Set`] without options, for programs that call [`super::ctl`].
-    #[command(skip)]
-    Set {
-        /// The key.
-        key: String,
-        /// Its value.
-        value: String,
-    },
-    /// [`KeyCommand::Get`], likewise.
-    #[command(skip)]
-    Get {
-        /// The key.
-        key: String,
-    },
-    /// [`KeyCommand::Delete`], likewise.
-    #[command(skip)]
-    Delete {
-        /// The key.
-        key: String,
-    },
     /// Show the shards, their replicas and leaders
     Shards {
         /// Show only the shards with a replica on the contacted node
@@ -109,16 +85,6 @@ pub enum CtlCommand {
         /// Explain why its replicas are where they are, and why none is being moved
         #[arg(long)]
         explain: bool,
-    },
-    /// [`KeyCommand::Scan`] without a prefix, for programs that call [`super::ctl`].
-    #[command(skip)]
-    Scan {
-        /// The first key; from the beginning if it is empty.
-        start: String,
-        /// The first key beyond; to the end if it is empty.
-        end: String,
-        /// Keys at the most.
-        limit: u64,
     },
     /// Split a shard, so that KEY is the first key of the new shard. Prophet never merges these two by itself
     Split {
@@ -307,20 +273,13 @@ pub enum CtlCommand {
         change: Option<ProphetChange>,
     },
     /// Check whether a node is alive, or with --ready whether it can serve
-    #[command(name = "health")]
-    Probe {
+    Health {
         /// Check whether the node can serve requests
         #[arg(long)]
         ready: bool,
         /// Also require that the node has rejoined since its start: its peers reach it, and its replicas have caught up
         #[arg(long, requires = "ready")]
         strict: bool,
-    },
-    /// [`Self::Probe`] without `strict`, for programs that call [`super::ctl`].
-    #[command(skip)]
-    Health {
-        /// Whether it asks for readiness.
-        ready: bool,
     },
     /// [`KeyCommand::Load`] without a format, for programs that call [`super::ctl`].
     #[command(skip)]
@@ -332,40 +291,9 @@ pub enum CtlCommand {
         /// Seconds after which a key is given up.
         give_up: u64,
     },
-    /// [`Self::BackupWith`] without its later options, for programs that call [`super::ctl`].
-    #[command(skip)]
-    Backup {
-        /// The folder.
-        dir: PathBuf,
-        /// Megabytes a second at the most.
-        rate: Option<u64>,
-    },
-    /// Likewise, with one more of them.
-    #[command(skip)]
-    Save {
-        /// The folder.
-        dir: PathBuf,
-        /// Megabytes a second at the most.
-        rate: Option<u64>,
-        /// Whether each shard has a moment of its own.
-        per_shard: bool,
-    },
-    /// [`Self::RestoreWith`] for all keys of one folder, likewise.
-    #[command(skip)]
-    Restore {
-        /// The folder.
-        dir: PathBuf,
-        /// Whether the cluster may have keys.
-        overwrite: bool,
-        /// Requests at once.
-        in_flight: u64,
-        /// Seconds after which a key is given up.
-        give_up: u64,
-    },
     /// Write a consistent backup of all keys, TTLs, users and settings into the folder DIR. If DIR has an interrupted
     /// backup of this cluster, resume it, or start over if its snapshot has expired
-    #[command(name = "backup")]
-    BackupWith(BackupArgs),
+    Backup(BackupArgs),
     /// List the backups under DIR, with their times, and the periods that `restore --at` can bring back. This needs no
     /// cluster
     Backups {
@@ -374,18 +302,7 @@ pub enum CtlCommand {
     },
     /// Restore the users, settings and keys of the backup in DIR into an empty cluster. With --prefix, --start or
     /// --end, restore only those keys, into a cluster that may be in use
-    #[command(name = "restore")]
-    RestoreWith(RestoreArgs),
-    /// [`KeyCommand::Verify`] without a format, for programs that call [`super::ctl`].
-    #[command(skip)]
-    Verify {
-        /// The file.
-        file: PathBuf,
-        /// Requests at once.
-        in_flight: u64,
-        /// Seconds after which a key is given up.
-        give_up: u64,
-    },
+    Restore(RestoreArgs),
 }
 
 /// Commands for the settings of the cluster.

@@ -243,14 +243,10 @@ fn print_latencies(kind: &str, label: &str, requests: &[Request]) {
     } else {
         let at = |part: f64| times[((count - 1) as f64 * part) as usize].as_micros() as f64 / 1000.0;
         let [p50, p99, p999, max] = [0.5, 0.99, 0.999, 1.0].map(at);
-        let line = |[a, b, c]: [&str; 3]| {
-            format!("{label}{count:>7}: {a} {p50:.1} ms, {b} {p99:.1} ms, {c} {p999:.1} ms, the longest {max:.1} ms")
-        };
-        let text = line(["p50", "p99", "p99.9"]);
-        // Releases had no numeric fields, so programs parse the message: in the words of 0.1.3, or in those of 0.1.4.
-        let message = format!("{}; {text}", line(["half within", "99 % within", "99.9 % within"]));
+        let text =
+            format!("{label}{count:>7}: p50 {p50:.1} ms, p99 {p99:.1} ms, p99.9 {p999:.1} ms, the longest {max:.1} ms");
         let object = json!({
-            "message": message, "kind": kind, "count": count, "p50-ms": p50, "p99-ms": p99, "p999-ms": p999, "max-ms": max,
+            "message": text, "kind": kind, "count": count, "p50-ms": p50, "p99-ms": p99, "p999-ms": p999, "max-ms": max,
         });
         (text, object)
     };

@@ -84,8 +84,7 @@ impl Goal {
 
 /// Whether the shards leave out some keys.
 fn has_gap(known: &Shards) -> bool {
-    // The order of the boundaries plays no part, since the lossy text of an older node does not keep it. The empty key
-    // is both the first start and the last end.
+    // The empty key is both the first start and the last end.
     let ranges = known.all().iter().map(|shard| (shard.range.start_key(), shard.range.end_key()));
     let (mut starts, mut ends): (Vec<_>, Vec<_>) = ranges.unzip();
     starts.sort();

@@ -253,7 +253,7 @@ fn print_value(key: &str, answer: &Answer, prints_version: bool) -> End {
     let exact = read.value_base64.and_then(|base64| BASE64_STANDARD.decode(base64).ok());
     let value = exact.as_deref().unwrap_or(read.value.as_bytes());
     match (prints_version, answer.version()) {
-        (true, None) => return refused("values have no versions while a node runs an older build"),
+        (true, None) => return refused("the answer has no version; a proxy may have removed its ETag"),
         // Readers of JSON would round a long number.
         (true, Some(version)) if out::is_json() => out::print(json!({ "key": key, "version": version.to_string() })),
         (true, Some(version)) => out::print(version),

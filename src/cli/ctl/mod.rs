@@ -80,13 +80,19 @@ use crate::{
     client::{
         Client, Failure,
         http::{Answer, Connection, RequestError, reason},
+        version_in,
     },
     env::{
         Env,
         real::{RealEnv, Tls, TlsFiles},
+        within,
     },
     text::expand_home,
+    types::{ClusterVersion, OldCluster},
 };
+
+/// The time for a node to name its cluster version. A node that hangs delays each command by that much.
+const VERSION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The end of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -131,12 +137,12 @@ fn connect_and_run(args: CtlArgs) -> Result<End, String> {
         Some(files) => Some(Tls::read(files, true)?),
         None => None,
     };
-    if let CtlCommand::BackupWith(backup) = &args.command {
+    if let CtlCommand::Backup(backup) = &args.command {
         backup.check_at()?;
         backup.check_directory()?;
     }
     // The token is read after the wait, since its file may be replaced meanwhile.
-    if let CtlCommand::BackupWith(backup @ BackupArgs { at: Some(At::Daily(time)), .. }) = &args.command {
+    if let CtlCommand::Backup(backup @ BackupArgs { at: Some(At::Daily(time)), .. }) = &args.command {
         let tried =
             crate::cli::runtime().block_on(async { series::try_place(&RealEnv::connected(None, None), backup) });
         if let Err(why) = tried {
@@ -158,10 +164,8 @@ fn connect_and_run(args: CtlArgs) -> Result<End, String> {
     }
     let end = crate::cli::runtime().block_on(async move {
         let env = RealEnv::connected(None, tls);
-        let needs_node = !matches!(
-            args.command,
-            CtlCommand::BackupWith(BackupArgs { verify: true, .. }) | CtlCommand::Backups { .. }
-        );
+        let needs_node =
+            !matches!(args.command, CtlCommand::Backup(BackupArgs { verify: true, .. }) | CtlCommand::Backups { .. });
         let mut nodes = if given.is_empty() && needs_node { vec![own_node(&env).await] } else { given };
         if let Some(token) = token {
             nodes.iter_mut().for_each(|node| node.insert_str(0, &format!("{token}@")));
@@ -169,7 +173,7 @@ fn connect_and_run(args: CtlArgs) -> Result<End, String> {
         let waits_for_nodes = matches!(
             args.command,
             CtlCommand::Settled { .. }
-                | CtlCommand::BackupWith(_)
+                | CtlCommand::Backup(_)
                 | CtlCommand::Restored { .. }
                 | CtlCommand::Keys(KeyCommand::Load(_))
         );
@@ -178,6 +182,11 @@ fn connect_and_run(args: CtlArgs) -> Result<End, String> {
             && let Some(why) = waiting::refused_handshake(&env, &nodes).await
         {
             return operate::refused(&why);
+        }
+        // A health check concerns one node, and must stay as cheap as its request.
+        let needs_cluster = needs_node && !matches!(args.command, CtlCommand::Health { .. });
+        if needs_cluster && let Err(old) = check_version(&env, &nodes).await {
+            return operate::refused(&format!("{old}. Until then, use the ctl of the cluster's own release"));
         }
         if args.secret.is_some() && matches!(args.command, CtlCommand::User { command: user::UserCommand::Add { .. } })
         {
@@ -211,12 +220,21 @@ fn token(args: &CtlArgs) -> Result<Option<String>, String> {
     if let Some(given) = &args.token {
         return values::token(given).map(Some);
     }
-    let is_health_check = matches!(args.command, CtlCommand::Probe { .. } | CtlCommand::Health { .. });
+    let is_health_check = matches!(args.command, CtlCommand::Health { .. });
     match &args.secret {
         Some(path) if !is_health_check && !args.node.iter().any(|node| node.contains('@')) => {
             Ok(Secret::read(&expand_home(path))?.token)
         }
         _ => Ok(None),
+    }
+}
+
+/// Fails if a node says that its cluster is too old for this build. Any other trouble is left to the command, which
+/// meets it too and has its own way to wait or to report.
+async fn check_version<E: Env>(env: &E, nodes: &[String]) -> Result<(), OldCluster> {
+    match within(env, VERSION_TIMEOUT, ask(env, nodes, "GET", "/version", &[])).await {
+        Some(Ok(answer)) => version_in(&answer).map_or(Ok(()), ClusterVersion::demand_supported),
+        Some(Err(_)) | None => Ok(()),
     }
 }
 
@@ -234,25 +252,17 @@ async fn own_node<E: Env>(env: &E) -> String {
 
 async fn run<E: Env>(env: &E, nodes: &[String], command: CtlCommand) -> End {
     let get = async |path: &str| ask(env, nodes, "GET", path, &[]).await;
-    let on_keys = |command| keys::run(env, nodes, command);
     match command {
-        CtlCommand::Status | CtlCommand::Diagnose { can_stop: None } => {
+        CtlCommand::Status { can_stop: None } => {
             print_answer(get("/status").await, |status| show::status(status, env.unix_time()))
         }
-        CtlCommand::Diagnose { can_stop: Some(node) } => {
+        CtlCommand::Status { can_stop: Some(node) } => {
             let answer = get(&format!("/status?can-stop={}", utf8_percent_encode(&node, NON_ALPHANUMERIC))).await;
             let is_missing = matches!(answer, Ok(Answer { status: 404, .. }));
             let end = print_answer(answer, |status| show::can_stop(status, &node));
             if is_missing { End::Missing } else { end }
         }
-        CtlCommand::Keys(command) => on_keys(command).await,
-        CtlCommand::Set { key, value } => {
-            on_keys(KeyCommand::Set { key, value: Some(value), ttl: None, condition: Condition::default() }).await
-        }
-        CtlCommand::Delete { key } => {
-            on_keys(KeyCommand::Delete { key: Some(key), prefix: None, end: None, if_version: None }).await
-        }
-        CtlCommand::Get { key } => on_keys(KeyCommand::Get { key, print_version: false }).await,
+        CtlCommand::Keys(command) => keys::run(env, nodes, command).await,
         CtlCommand::Shards { local } => {
             let (path, names) = (if local { "/shards?local=true" } else { "/shards" }, names(env, nodes).await);
             print_answer(get(path).await, |shards| show::shards(shards, &names))
@@ -269,9 +279,6 @@ async fn run<E: Env>(env: &E, nodes: &[String], command: CtlCommand) -> End {
                 }
                 end => end,
             }
-        }
-        CtlCommand::Scan { start, end, limit } => {
-            on_keys(KeyCommand::Scan(Scan { start, end, limit: Some(limit), ..Scan::default() })).await
         }
         CtlCommand::Split { key, wait } => wait.asker(env, nodes).split(&key).await,
         CtlCommand::Merge { key, wait } => wait.asker(env, nodes).merge(&key).await,
@@ -343,45 +350,26 @@ async fn run<E: Env>(env: &E, nodes: &[String], command: CtlCommand) -> End {
             wait.asker(env, nodes).remove_member(&member).await
         }
         CtlCommand::Prophet { change: None } => print_answer(get("/prophet").await, show::prophet),
-        CtlCommand::Probe { strict: true, .. } => {
+        CtlCommand::Health { strict: true, .. } => {
             print_done(get("/ready?strict=true").await, "the node is ready".to_owned())
         }
-        CtlCommand::Probe { ready, .. } | CtlCommand::Health { ready } => {
+        CtlCommand::Health { ready, .. } => {
             let (path, output) = if ready { ("/ready", "ready") } else { ("/health", "alive") };
             print_done(get(path).await, format!("the node is {output}"))
         }
-        CtlCommand::Load { file, in_flight, give_up } => {
-            on_keys(KeyCommand::Load(Bulk { file: RowsFile::at(&file), in_flight, give_up })).await
-        }
-        CtlCommand::BackupWith(args @ BackupArgs { follow: true, .. }) => series::follow(env, nodes, &args).await,
-        CtlCommand::BackupWith(args @ BackupArgs { at: Some(At::Moment(moment)), .. }) => {
+        CtlCommand::Backup(args @ BackupArgs { follow: true, .. }) => series::follow(env, nodes, &args).await,
+        CtlCommand::Backup(args @ BackupArgs { at: Some(At::Moment(moment)), .. }) => {
             interrupt::until_signal(env, async { series::verify_moment(env, &args, moment) }).await
         }
-        CtlCommand::BackupWith(args @ BackupArgs { keep: Some(keep), .. }) => {
+        CtlCommand::Backup(args @ BackupArgs { keep: Some(keep), .. }) => {
             interrupt::until_signal(env, series::add(env, nodes, &args, keep)).await
         }
-        CtlCommand::BackupWith(args) => interrupt::until_signal(env, backup::backup(env, nodes, args)).await,
-        CtlCommand::Backup { dir, rate } => {
-            backup::backup(env, nodes, BackupArgs { dir, rate, ..Default::default() }).await
-        }
-        CtlCommand::Save { dir, rate, per_shard } => {
-            backup::backup(env, nodes, BackupArgs { dir, rate, per_shard, ..Default::default() }).await
+        CtlCommand::Backup(args) => interrupt::until_signal(env, backup::backup(env, nodes, args)).await,
+        CtlCommand::Load { file, in_flight, give_up } => {
+            keys::run(env, nodes, KeyCommand::Load(Bulk { file: RowsFile::at(&file), in_flight, give_up })).await
         }
         CtlCommand::Backups { dir } => series::list(env.disk(), &dir),
-        CtlCommand::RestoreWith(args) => restore::restore(env, nodes, args).await,
-        CtlCommand::Restore { dir, overwrite, in_flight, give_up } => {
-            let args = RestoreArgs { dirs: vec![dir], overwrite, in_flight, give_up, ..Default::default() };
-            restore::restore(env, nodes, args).await
-        }
-        CtlCommand::Verify { file, in_flight, give_up } => {
-            on_keys(KeyCommand::Verify(keys::Verify {
-                file: Some(RowsFile::at(&file)),
-                in_flight,
-                give_up,
-                delete_lost: false,
-            }))
-            .await
-        }
+        CtlCommand::Restore(args) => restore::restore(env, nodes, args).await,
     }
 }
 

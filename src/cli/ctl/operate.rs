@@ -57,9 +57,9 @@ enum Trace {
     Ended(OperatorEnd, String),
 }
 
-/// How `operator` has ended. An older node tells that only in words.
+/// How `operator` has ended. A later release may know further ways.
 fn end_of(operator: &crate::api::operators::Operator) -> OperatorEnd {
-    operator.end.parse().unwrap_or_else(|_| OperatorEnd::parse(&operator.outcome))
+    operator.end.parse().unwrap_or(OperatorEnd::Cancelled)
 }
 
 /// The result of waiting.

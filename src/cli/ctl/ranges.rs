@@ -1,26 +1,21 @@
 //! `ctl delete --prefix` and `--end`: deletes a range of keys with one request.
 
-use futures_util::{StreamExt, stream};
 use serde_json::json;
 
 use super::{
     End, accepted,
     scan::{PAGE_ROWS, Pages},
-    show, usage,
+    usage,
 };
 use crate::{
-    api::keys::Key,
     cli::out::{self, print_line},
-    client::{Client, Keys, http::Answer, key_path},
+    client::{Client, Keys},
     env::Env,
 };
 
 /// Keys and bytes after which the count ends: it costs by the key, and the deletion does not.
 const COUNTED_KEYS_MAX: u64 = PAGE_ROWS;
 const COUNTED_BYTES_MAX: usize = 16 << 20;
-
-/// Deletes at once in a cluster that cannot delete a range.
-const DELETES_IN_FLIGHT: usize = 32;
 
 /// The keys to delete.
 pub(super) enum Range {
@@ -86,9 +81,6 @@ pub(super) async fn delete<E: Env>(client: &Client<E>, range: Range) -> End {
     let deleting = async {
         let count = count(client, range.pages()).await?;
         let answer = client.request("POST", "/delete-range", None, &keys.deletion()).await;
-        if matches!(answer, Ok(Answer { status: 404, .. })) {
-            return delete_one_by_one(client, range.pages()).await;
-        }
         accepted(answer).map(|_| count).inspect_err(|end| {
             if *end == End::Unknown {
                 eprintln!("matrixkv: some of the keys may be deleted; the same command goes on with the others");
@@ -107,29 +99,4 @@ async fn count<E: Env>(client: &Client<E>, mut pages: Pages) -> Result<Count, En
         bytes += body.len();
     }
     Ok(Count { keys, is_complete: pages.is_done() })
-}
-
-/// For a cluster in which a node runs an older build.
-async fn delete_one_by_one<E: Env>(client: &Client<E>, mut pages: Pages) -> Result<Count, End> {
-    let mut keys = 0;
-    let deleting = async {
-        while !pages.is_done() {
-            let (page, _) = pages.read(client, PAGE_ROWS).await?;
-            let deletes = stream::iter(page.rows).map(|(key, _)| async move {
-                match str::from_utf8(&key) {
-                    Ok(key) => client.request("POST", "/delete", None, show::json(Key { key }).as_bytes()).await,
-                    Err(_) => client.request("DELETE", &key_path(&key), None, &[]).await,
-                }
-            });
-            let mut answers = deletes.buffer_unordered(DELETES_IN_FLIGHT);
-            while let Some(answer) = answers.next().await {
-                accepted(answer)?;
-                keys += 1;
-            }
-        }
-        Ok(())
-    };
-    deleting.await.map(|()| Count { keys, is_complete: true }).inspect_err(|_| {
-        eprintln!("matrixkv: at least {keys} keys are deleted; the same command goes on with the others");
-    })
 }

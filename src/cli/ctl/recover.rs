@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     api::{
-        cluster::{self, Prophet, Range, Replica, Shard, Shards, StoreState, Stores},
+        cluster::{self, Range, StoreState, Stores},
         operators::Admin,
         recovery::{Fate, Lost, Outlook, Recovery},
         status::Status,
@@ -44,23 +44,6 @@ struct Toll {
 }
 
 impl Toll {
-    fn new(shards: &[Shard], lost: &BTreeSet<u64>) -> Toll {
-        let mut toll = Toll::default();
-        for Shard { replicas, range, .. } in shards {
-            let is_left = |replica: &&Replica| !lost.contains(&replica.store_id);
-            let voters = || replicas.iter().filter(|replica| !replica.learner);
-            let fate = if 2 * voters().filter(is_left).count() > voters().count() {
-                Fate::Kept
-            } else if replicas.iter().any(|replica| is_left(&replica)) {
-                Fate::OneReplica
-            } else {
-                Fate::Empty
-            };
-            toll.add(range, fate);
-        }
-        toll
-    }
-
     fn of_preview(preview: &Recovery) -> Toll {
         let mut toll = Toll::default();
         preview.shards.iter().for_each(|shard| toll.add(&shard.range, shard.fate));
@@ -143,23 +126,12 @@ impl<E: Env> Asker<'_, E> {
                 Err(end) => return end,
             }
         }
-        let running = || preview.iter().flat_map(|preview| &preview.running);
-        let running = lost.iter().find(|store| running().any(|other| other.store_id == store.id));
+        let running = lost.iter().find(|store| preview.running.iter().any(|other| other.store_id == store.id));
         lost.iter().for_each(|store| print_line!("to be given up: {store}"));
         let gone = stores.iter().filter(|store| is_gone(store)).map(|store| store.store_id);
         let gone: BTreeSet<_> = gone.chain(lost.iter().map(|store| store.id)).collect();
-        // A node of an older build gives no preview, and takes no stores.
-        let to_prophet = Lost { lost: names, stores: preview.is_some().then(|| gone.iter().copied().collect()) };
-        let printed = match &preview {
-            Some(preview) => {
-                print_preview(preview);
-                Ok(())
-            }
-            None => self.print_last_known(&stores, &gone, &to_prophet.lost).await,
-        };
-        if let Err(why) = printed {
-            return refused(&why);
-        }
+        let to_prophet = Lost { lost: names, stores: Some(gone.into_iter().collect()) };
+        print_preview(&preview);
         // Prophet would refuse such a store only after it has given up the ones before it.
         if let Some(store) = running {
             return refused(&format!("{store} still answers, so no store is given up; drain it if it lives"));
@@ -174,14 +146,12 @@ impl<E: Env> Asker<'_, E> {
         }
         let end = self.wait_for(Goal::Served).await;
         // The recovery releases these locks, so no later command can list the keys.
-        if let Some(preview) = &preview {
-            print_locked_keys(preview, "may have lost");
-        }
+        print_locked_keys(&preview, "may have lost");
         end
     }
 
-    /// The result of giving up `wanted`, by all nodes that are left. `None` in a cluster with older builds.
-    async fn preview(&self, wanted: &[String]) -> Result<Option<Recovery>, String> {
+    /// The result of giving up `wanted`, by all nodes that are left.
+    async fn preview(&self, wanted: &[String]) -> Result<Recovery, String> {
         let lost = wanted.iter().map(|name| format!("lost={}", utf8_percent_encode(name, NON_ALPHANUMERIC)));
         let path = format!("/recovery?{}", lost.collect::<Vec<_>>().join("&"));
         let (deadline, mut reported) = (self.env.now() + self.patience, String::new());
@@ -194,31 +164,14 @@ impl<E: Env> Asker<'_, E> {
                     let preview = decode(&body)?;
                     let now = self.env.now();
                     if unsettled(&preview).next().is_none() || now >= *first_at.get_or_insert(now) + FINAL_PATIENCE {
-                        return Ok(Some(preview));
+                        return Ok(preview);
                     }
                 }
-                404 => return Ok(None),
                 503 if self.env.now() < deadline => report_once(reason(status, &body), &mut reported),
                 _ => return Err(reason(status, &body)),
             }
             self.env.sleep(PAUSE).await;
         }
-    }
-
-    /// Prints the toll by the routes of one node, which may be old.
-    async fn print_last_known(
-        &self,
-        stores: &[cluster::Store],
-        gone: &BTreeSet<u64>,
-        names: &[String],
-    ) -> Result<(), String> {
-        let silent = stores.iter().filter(|store| store.silent && !gone.contains(&store.store_id));
-        silent.for_each(|store| print_silent(&store.name));
-        Toll::new(self.get::<Shards>("/shards").await?.all(), gone).print_line();
-        if !keeps_majority(&self.get("/prophet").await?, names) {
-            print_line!("Prophet goes on with one member, which may lack its last decisions");
-        }
-        Ok(())
     }
 
     /// Waits until Prophet has decided it. If its group has lost the majority with the nodes that `to_prophet`
@@ -348,35 +301,9 @@ fn print_files_aside(preview: &Recovery, toll: &Toll) {
     print_line!("  the files stay until you remove them");
 }
 
-/// Whether most of Prophet's members are on other nodes.
-fn keeps_majority(known: &Prophet, lost: &[String]) -> bool {
-    let members = known.members.iter().filter(|member| member.voter);
-    let (gone, left): (Vec<_>, Vec<_>) = members.partition(|member| lost.contains(&member.name));
-    left.len() > gone.len()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_majority_counts_voters() {
-        let shard = |start: &str, replicas: &[(u64, bool)]| {
-            let replica = |&(store_id, learner)| Replica { store_id, learner, ..Replica::default() };
-            let range = Range::new(start.as_bytes(), b"z");
-            Shard { range, replicas: replicas.iter().map(replica).collect(), ..Shard::default() }
-        };
-        let voters = |stores: &[u64]| stores.iter().map(|store| (*store, false)).collect::<Vec<_>>();
-        let shards = [
-            shard("a", &voters(&[1, 3, 4])),
-            shard("b", &voters(&[1, 2, 3])),
-            shard("c", &[(1, false), (2, false), (3, false), (4, true)]),
-            shard("d", &voters(&[1, 2])),
-        ];
-        let toll = Toll::new(&shards, &BTreeSet::from([1, 2]));
-        let outvoted = vec!["from \"b\" to \"z\"".to_owned(), "from \"c\" to \"z\"".to_owned()];
-        assert_eq!((toll.replicated, toll.outvoted, toll.gone), (1, outvoted, vec!["from \"d\" to \"z\"".into()]));
-    }
 
     #[test]
     fn the_ranges_of_torn_transactions_leave_out_the_shards_that_are_kept() {

@@ -65,7 +65,6 @@ async fn compare_laggards<E: Env>(env: &E, client: &Client<E>, mut verified: Ver
         }
         env.sleep(POLL_EVERY).await;
         let mut again = ask(client, None).await?;
-        // An older node calls a shard equal if the store of its laggard does not answer.
         let has_all = has_all_stores(&again);
         if let Some(later) = again.replicas.as_mut().filter(|_| has_all) {
             add_earlier(later, earlier);

@@ -135,8 +135,7 @@ async fn look<E: Env>(env: &E, nodes: &[String], demand: Demand) -> Result<Look,
     let others = others.map(|wanted| format!("{} stores are in use, not {wanted}", up.len()));
     // The diagnosis names the cause of most other findings, so it comes before them.
     let wrong = others.or_else(|| judge_health(health, replicas)).or(replicated).or(busy);
-    // An older build has no such route, and no wishes for leaders either.
-    let wishes = get(env, nodes, "/config").await.map(|settings| Wishes::of(&settings)).unwrap_or_default();
+    let wishes = Wishes::of(&get(env, nodes, "/config").await?);
     let in_use: Vec<&Store> = stores.stores.iter().filter(|store| up.contains(&store.store_id)).collect();
     let wrong = wrong.or_else(|| judge_shares(&shards, &in_use, &wishes, demand.even));
     Ok(Look { shards: shards.len(), stores: up.len(), begun: operators.total, wrong })

@@ -10,13 +10,12 @@ use serde::Serialize;
 use super::End;
 use crate::{
     api::{
-        cluster::{Prophet, Range, ReplicaRole, Shard, Shards, Stores, Unserved},
+        cluster::{Prophet, ReplicaRole, Shard, Shards, Stores, Unserved},
         operators::{Explained, Operators},
         settings::Settings,
         status::{CanStop, Status},
         users::Users,
     },
-    etcd_layer::rows::is_reserved_key,
     text::printable,
     types::KeyRange,
     wire::ProblemCode,
@@ -109,7 +108,7 @@ pub(super) fn can_stop(status: Status, node: &str) -> Shown {
     let (verdict, end) = match can_stop {
         Some(CanStop { yes: true, .. }) => (format!("{node} can stop now"), End::Done),
         Some(CanStop { yes: false, .. }) => (format!("{node} must NOT stop now:"), End::Unhealthy),
-        None => ("the node that was asked runs an older build, which cannot say; ask another one".into(), End::NotDone),
+        None => ("the answer does not say whether the node can stop".into(), End::NotDone),
     };
     let obstacles = can_stop.iter().flat_map(|answer| &answer.obstacles).map(|why| format!("  {}", printable(why)));
     Shown { lines: std::iter::once(verdict).chain(obstacles).chain(zones(&status)).collect(), end, shard: None }
@@ -157,22 +156,11 @@ pub(super) fn shard(shards: Shards, id: u64, names: &Names) -> Shown {
 
 /// The shard of `/shards` that holds `key`.
 pub(super) fn place(shards: Shards, key: &str, names: &Names) -> Shown {
-    if shards.all().iter().any(|shard| hides_order(&shard.range, key)) {
-        let why = "this node runs a release that does not show binary boundaries exactly; ask a newer one";
-        return Shown::missing(format!("the shard that holds {key:?} is not known: {why}"));
-    }
     let holds = |Shard { range, .. }: &Shard| {
         KeyRange { start: range.start_key(), end: range.end_key() }.contains(key.as_bytes())
     };
     let found = first_shard(&shards, names, holds);
     found.unwrap_or_else(|| Shown::missing(format!("no shard is known that holds {key:?}")))
-}
-
-/// Whether an older node has left out the byte that decides if `key` comes before `range`. Such a byte is never ASCII.
-fn hides_order(range: &Range, key: &str) -> bool {
-    let Some((known, _)) = range.start.split_once(char::REPLACEMENT_CHARACTER) else { return false };
-    let is_close = key.strip_prefix(known).is_some_and(|rest| rest.starts_with(|letter: char| !letter.is_ascii()));
-    is_close && range.start_base64.is_none() && !is_reserved_key(&range.start_key())
 }
 
 fn first_shard(shards: &Shards, names: &Names, is_wanted: impl Fn(&Shard) -> bool) -> Option<Shown> {
@@ -319,17 +307,5 @@ mod tests {
         let names = Names(BTreeMap::from([(7, "a".into())]));
         let text = names.add_to("store-7, a (store-7), store-78 and store-\n");
         assert_eq!(text, format!("a (store-7), a (store-7), store-78 and store-{}", printable("\n")));
-    }
-
-    #[test]
-    fn the_lossy_boundaries_of_an_older_node_give_the_right_shard_or_none() {
-        let find = |boundary: &[u8], key| {
-            let lossy =
-                |range| Shard { range: Range { start_base64: None, end_base64: None, ..range }, ..Shard::default() };
-            let shards = [Range::new(b"", boundary), Range::new(boundary, b"")].map(lossy);
-            place(Shards { store_id: 1, shards: Some(shards.into()) }, key, &Names(BTreeMap::new())).shard
-        };
-        assert_eq!(["kz", "l", "k\u{e9}"].map(|key| find(b"k\x80", key)), [Some(0), Some(1), None]);
-        assert_eq!(find(&[0xff; 18], "\u{1f511}"), Some(0));
     }
 }

@@ -68,9 +68,6 @@ fn name_awaited(upgrade: &Upgrade) {
 }
 
 fn report(answer: Result<Answer, RequestError>) -> End {
-    if matches!(answer, Ok(Answer { status: 404, .. })) {
-        return refused("the node that was asked runs an older build; ask one that is upgraded");
-    }
     print_answer(answer, versions)
 }
 

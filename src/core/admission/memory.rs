@@ -45,32 +45,20 @@ impl Refusal {
     }
 }
 
-/// The last version in which another node's folder has taken part.
-#[derive(Clone, Copy)]
-pub(super) struct Last {
-    pub version: FolderVersion,
-    /// Whether only the disk tells of it. An earlier run of this node may have admitted a later one.
-    pub is_from_disk: bool,
-}
-
 #[derive(Default)]
 pub(super) struct Memory {
-    last: BTreeMap<NodeToken, Last>,
+    /// The last version in which each other node's folder has taken part.
+    last: BTreeMap<NodeToken, FolderVersion>,
     pub refusal: Option<Refusal>,
 }
 
 impl Memory {
     pub fn new(saved: &SavedVersions, refusal: Option<Refusal>) -> Memory {
-        let others = saved.folders.iter();
-        Memory { last: others.map(|(&node, &version)| (node, Last { version, is_from_disk: true })).collect(), refusal }
-    }
-
-    pub fn last(&self, node: NodeToken) -> Option<Last> {
-        self.last.get(&node).copied()
+        Memory { last: saved.folders.clone(), refusal }
     }
 
     pub fn version(&self, node: NodeToken) -> Option<FolderVersion> {
-        self.last(node).map(|last| last.version)
+        self.last.get(&node).copied()
     }
 
     /// Whether the caller's folder has all that is remembered of it, given that it holds the version `proven`.
@@ -85,10 +73,9 @@ impl Memory {
     /// Notes the caller's batches. False unless it is the remembered incarnation.
     #[inline]
     pub fn advance(&mut self, caller: &Caller) -> bool {
-        let last = self.last.get_mut(&caller.node).filter(|last| last.version.incarnation == caller.incarnation);
+        let last = self.last.get_mut(&caller.node).filter(|last| last.incarnation == caller.incarnation);
         let Some(last) = last else { return false };
-        last.version.batch = last.version.batch.max(caller.durable);
-        last.is_from_disk = false;
+        last.batch = last.batch.max(caller.durable);
         true
     }
 
@@ -98,13 +85,13 @@ impl Memory {
         let is_kept = !caller.store.is_none() || self.last.contains_key(&caller.node);
         if !self.advance(caller) && is_kept {
             let version = FolderVersion { incarnation: caller.incarnation, batch: caller.durable };
-            self.last.insert(caller.node, Last { version, is_from_disk: false });
+            self.last.insert(caller.node, version);
         }
     }
 
     pub fn to_save(&self) -> SavedVersions {
         let mut folders = BTreeMap::new();
-        folders.extend(self.last.iter().map(|(node, last)| (*node, last.version)));
+        folders.extend(self.last.iter().map(|(node, version)| (*node, *version)));
         planted!(RoundSavedVersions, folders.values_mut().for_each(|version| version.batch -= version.batch % 256));
         SavedVersions { folders, refusal: self.refusal.map(Refusal::to_save) }
     }

@@ -15,7 +15,6 @@
 //! anything, and docs/reference/guarantees.md has the limits that remain.
 
 mod memory;
-mod older_builds;
 mod versions;
 
 use std::{collections::BTreeMap, time::Duration};
@@ -29,7 +28,7 @@ use crate::{
     log, planted,
     probe::probe,
     released::greeting::{Greeting, challenge_me, challenge_of, proof},
-    types::{CallId, ClusterVersion, FolderVersion, Incarnation, Instant, NodeToken, StoreId},
+    types::{CallId, FolderVersion, Incarnation, Instant, NodeToken, StoreId},
     wire::{Body, Response},
 };
 
@@ -55,8 +54,6 @@ pub struct OwnFolder {
     pub versions: Vec<FolderVersion>,
     /// `disown-incarnation`.
     pub disowned: u64,
-    /// Whether its last run was one of a build before [`ClusterVersion::ADMISSION`].
-    pub follows_older_build: bool,
 }
 
 /// The sender of a message, by its envelope.
@@ -79,12 +76,6 @@ pub struct Standing {
     pub is_gone: bool,
     /// Whether Prophet or a replica of this node has named the caller. Its own introduction does not count.
     pub is_known: bool,
-    /// Whether this node has a client address of the caller.
-    pub has_address: bool,
-    /// Whether the cluster has moved, so that this address may be an old one.
-    pub has_moved: bool,
-    /// The version of the cluster.
-    pub version: ClusterVersion,
 }
 
 /// What becomes of a message.
@@ -110,8 +101,6 @@ pub struct Judgement {
     pub is_admitted: bool,
     /// To be sent back over the connection of the message.
     pub replies: Vec<Body>,
-    /// To be sent to the sender's client address.
-    pub question: Option<Body>,
     /// Set once, when the sender begins to be among [`Admission::ignored`].
     pub report: Option<Ignored>,
 }
@@ -152,8 +141,6 @@ struct Contact {
     opinion: Opinion,
     /// The version that it has last proven to hold.
     proven: Option<FolderVersion>,
-    /// Whether it passes without a proof, as an older build.
-    is_tolerated: bool,
     /// The first of its messages since it was last admitted or silent; `None` while it is admitted.
     waits_since: Option<Instant>,
     /// The last of its messages that took a [`Admission::step`].
@@ -243,17 +230,14 @@ impl Admission {
         if self.own.versions.len() == 1 || caller.store.is_none() || self.is_self(caller) {
             contact.opinion.accept();
         }
-        if standing.may_be_older_build() {
-            self.excuse_older_build(caller, standing, body, contact);
-        }
         let is_trusted = self.trusts(caller, standing, contact);
         if let Opinion::Objects(refusal) = contact.opinion
-            && obeys(standing, is_trusted, refusal)
+            && obeys(standing, is_trusted)
         {
             self.memory.refusal = Some(refusal);
             return Judgement { passage: Passage::Exit(refusal), ..Judgement::default() };
         }
-        let is_agreed = (is_trusted || contact.is_tolerated) && contact.opinion == Opinion::Accepts;
+        let is_agreed = is_trusted && contact.opinion == Opinion::Accepts;
         planted!(AdmitUnproven | SaveAddressesLate, let is_agreed = true);
         judgement.is_admitted = is_agreed && !standing.is_gone;
         if judgement.is_admitted {
@@ -268,9 +252,7 @@ impl Admission {
         if judgement.is_admitted && is_trusted && !self.is_self(caller) {
             self.memory.remember(caller);
         }
-        let is_excepted =
-            standing.may_be_older_build() && self.is_needed_by_older_build(caller, standing, body, contact);
-        if judgement.is_admitted || is_excepted {
+        if judgement.is_admitted {
             judgement.passage = Passage::Deliver;
         } else if !standing.is_gone && !contact.objects() {
             judgement.passage = Passage::Hold;
@@ -322,7 +304,6 @@ impl Admission {
         }
         if contact.opinion == Opinion::Unknown && !standing.is_gone {
             judgement.replies.push(challenge_me());
-            judgement.question = standing.may_be_older_build().then(|| self.question_for_older_build());
         }
         let why = match contact.opinion {
             Opinion::Objects(_) => Ignored::Objects,
@@ -393,8 +374,6 @@ impl Admission {
 }
 
 /// Whether an objection ends this node. One witness suffices, since a lone survivor must stop two given-up nodes.
-fn obeys(witness: &Standing, is_trusted: bool, refusal: Refusal) -> bool {
-    // Release 0.1.5 proves nothing to a store that is gone.
-    let cannot_prove = matches!(refusal, Refusal::GivenUp(_)) && witness.version < ClusterVersion::RESTORES;
-    witness.is_known && !witness.is_gone && (is_trusted || cannot_prove)
+fn obeys(witness: &Standing, is_trusted: bool) -> bool {
+    witness.is_known && !witness.is_gone && is_trusted
 }

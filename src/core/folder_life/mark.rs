@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use crate::{
     env::{DAMAGED, ReadFault},
-    released::sentences::parse_damage_line,
+    migrate::parse_damage_line,
     types::ShardId,
 };
 
@@ -18,7 +18,7 @@ const NEIGHBOURS_GROWTH: usize = 8;
 /// A line of the file `store.damaged`: an error that has ended a run of the node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct FileFault {
-    /// The error in words, from which older releases read the other fields.
+    /// The error in words.
     pub line: String,
     /// Whether it proves damage.
     pub fault: ReadFault,
@@ -49,7 +49,7 @@ impl FileFault {
         })
     }
 
-    /// Its line. An older release takes the fields in front for a part of the words.
+    /// Its line.
     fn text(&self) -> String {
         let is_proven = self.fault == ReadFault::WrongBytes;
         let shard = self.shard.map_or_else(String::new, |shard| format!(" shard={}", shard.0));
@@ -133,7 +133,8 @@ mod tests {
         }
         let older = FileFault::parse("block 7 of the file has only zeros: the disk is damaged, in a turn of shard-2");
         assert_eq!((older.fault, older.is_zeroed, older.shard), (ReadFault::WrongBytes, true, Some(ShardId(2))));
-        assert_eq!(parse_damage_line(&older.text()), (older.fault, older.is_zeroed, older.shard), "after a rollback");
+        let older = FileFault::parse("Input/output error (os error 5)");
+        assert_eq!((older.fault, older.is_zeroed, older.shard), (ReadFault::Unreadable, false, None));
     }
 
     #[test]

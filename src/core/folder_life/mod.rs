@@ -262,7 +262,7 @@ impl FolderLife {
         if fault == ReadFault::Unreadable
             && let Some(pause) = OPENING_PAUSES.get(failures).copied().map(Duration::from_secs)
         {
-            log::warn!(target: "matrixkv::node::opening", why, ?pause, "the disk cannot read the data folder: this node tries again");
+            log::warn!(why, ?pause, "the disk cannot read the data folder: this node tries again");
             self.state = State::Opening { failures: failures + 1 };
             return Action::Sleep(pause);
         }
@@ -319,13 +319,12 @@ impl FolderLife {
         let runs = self.mark.as_ref().expect("it was just saved").runs();
         planted!(ReadErrorIsDamage, let fault = ReadFault::WrongBytes);
         if fault == ReadFault::Unreadable && runs < TRIES {
-            log::error!(target: "matrixkv::node::refill", why = self.why, "the disk cannot read a file: this node starts again, and reads it anew");
+            log::error!(why = self.why, "the disk cannot read a file: this node starts again, and reads it anew");
             self.state = State::Restarting;
             // An error that has come twice gets more time to pass.
             return Action::Sleep(LOOK_EVERY * (runs as u32 - 1));
         }
         log::error!(
-            target: "matrixkv::node::refill",
             why = self.why,
             "a file is damaged: this node replaces its files as soon as the others can do without it"
         );
@@ -360,11 +359,7 @@ impl FolderLife {
             // An engine has met an error during the check, which the mark is about to get.
             None if local.has_failed_engine => return Action::Look,
             None => {
-                log::warn!(
-                    target: "matrixkv::node::refill",
-                    was = self.why,
-                    "all files were read again and are sound: they no longer count as damaged"
-                );
+                log::warn!(was = self.why, "all files were read again and are sound: they no longer count as damaged");
                 self.state = State::Cleared;
                 return Action::Unmark(Proof(Unmark));
             }
@@ -407,7 +402,7 @@ impl FolderLife {
             (Phase::Surveying, Event::Surveyed(survey)) => match survey.can_spare_node() {
                 // The majority that is left may have damage that no read has met yet.
                 Ok(()) => {
-                    log::info!(target: "matrixkv::node::refill", "this node waits until the others have verified their data");
+                    log::info!("this node waits until the others have verified their data");
                     self.state = State::Leaving(cause, Phase::Verifying);
                     return Action::Verify;
                 }
@@ -435,15 +430,11 @@ impl FolderLife {
     fn stay(&mut self, now: Instant, cause: Cause, phase: Phase, obstacle: String) -> Action {
         match cause {
             Cause::Unreadable => {
-                log::error!(
-                    target: "matrixkv::node::opening",
-                    obstacle,
-                    "this node keeps the files that it cannot read, since the cluster may need them"
-                );
+                log::error!(obstacle, "this node keeps the files that it cannot read, since the cluster may need them");
                 return self.restart();
             }
             Cause::Marked => {
-                log::debug!(target: "matrixkv::node::refill", obstacle, "this node keeps its damaged files");
+                log::debug!(obstacle, "this node keeps its damaged files");
                 if phase != Phase::Surveying {
                     self.verifications.postpone(now);
                 }
@@ -451,7 +442,7 @@ impl FolderLife {
                 self.state = State::Suspect { failed_checks: TRIES };
             }
             Cause::Failed { tries_left } => {
-                log::warn!(target: "matrixkv::node::refill", obstacle, "this node keeps its damaged files");
+                log::warn!(obstacle, "this node keeps its damaged files");
                 self.state = State::Leaving(Cause::Failed { tries_left: tries_left - 1 }, Phase::Waiting);
             }
         }
@@ -513,7 +504,7 @@ impl FolderLife {
         if !local.has_files_aside {
             return self.trust(local);
         }
-        log::warn!(target: "matrixkv::node::aside", why, "the files that were set aside stay until an administrator removes them");
+        log::warn!(why, "the files that were set aside stay until an administrator removes them");
         (self.state, self.obstacle) = (State::KeptAside, Some(why.into()));
         Action::Look
     }

@@ -11,7 +11,6 @@ use super::{
 use crate::{
     config::ClusterSettings,
     planted,
-    released::sentences::code_by_words,
     types::{KeyRange, ShardId, ShardRoute, StoreId, brief},
     wire::{DiskReport, Health, HotKey, Leaderless, LongLock, Note, Problem, ProblemCode, Severity, StoreInfo},
 };
@@ -23,8 +22,6 @@ const KEY_BYTES_SHOWN: usize = 72;
 pub struct Diagnosis {
     pub(super) call: RollCall,
     pub(super) shards: BTreeMap<ShardId, Seen>,
-    /// The health by Prophet's heartbeats, where it knows more than the answers.
-    by_heartbeats: Option<Health>,
     long_locks: Vec<LongLock>,
     /// The keys that get most requests of a busy shard, the hottest first.
     pub hot_keys: Vec<HotKey>,
@@ -42,7 +39,6 @@ impl RollCall {
         Diagnosis {
             shards: self.shards(),
             call: self,
-            by_heartbeats: None,
             long_locks: Vec::new(),
             hot_keys: Vec::new(),
             last_backup: None,
@@ -82,15 +78,6 @@ impl Diagnosis {
         self.shards.extend(shards.into_iter().filter(|(_, later)| !was_sound(&later.shard.range)));
     }
 
-    /// Prophet has judged the cluster by heartbeats, which show more than an answer without a checkup.
-    pub fn add_heartbeats(&mut self, health: Health) {
-        let mut health = health;
-        for problem in &mut health.problems {
-            problem.code = code_by_words(&problem.what, &problem.remedy);
-        }
-        self.by_heartbeats = (!health.is_healthy() || self.health().is_healthy()).then_some(health);
-    }
-
     /// Notes the locks that transactions have kept for too long.
     pub fn add_long_locks(&mut self, locks: Vec<LongLock>) {
         self.long_locks = locks;
@@ -98,8 +85,7 @@ impl Diagnosis {
 
     /// The health of the cluster.
     pub fn health(&self) -> Health {
-        let by_answers = || self.observed().health_with(self.call.findings(&self.shards));
-        let mut health = self.by_heartbeats.clone().unwrap_or_else(by_answers);
+        let mut health = self.observed().health_with(self.call.findings(&self.shards));
         // A waiting node talks to no other, so all else that it sees is a symptom, with a misleading remedy.
         if let Some(why) = self.call.nodes().iter().find_map(|node| node.note(Note::RestoreWaits)) {
             health.problems = vec![Problem {
@@ -274,8 +260,6 @@ impl Diagnosis {
         let leaving = self.call.nodes().into_iter().filter(|other| other.note(Note::ShuttingDown).is_some());
         obstacles
             .extend(leaving.filter(|other| other.name != name).map(|other| format!("{} is shutting down", other.name)));
-        let by_heartbeats = self.by_heartbeats.iter().filter(|health| !health.is_healthy());
-        obstacles.extend(by_heartbeats.map(|health| health.problems[0].what.clone()));
         Some(obstacles)
     }
 

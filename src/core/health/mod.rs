@@ -20,7 +20,6 @@ use std::{
 };
 
 use crate::{
-    released::sentences::IN_SERVICE,
     types::{Peer, Shard, ShardId, StoreId},
     wire::{Health, Problem, ProblemCode, Severity, StoreInfo, StoreState},
 };
@@ -369,7 +368,7 @@ impl Observed {
         (*count > 0).then(|| Problem {
             code,
             severity: Severity::Risk,
-            what: format!("{count} of {} shards have fewer than {wanted} {IN_SERVICE}{on}", self.shards.all),
+            what: format!("{count} of {} shards have fewer than {wanted} replicas in service{on}", self.shards.all),
             since_ms: self.silences(missing).max(),
             under_way,
             remedy,

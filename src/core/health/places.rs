@@ -5,10 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{RollCall, list, shards::Seen};
 use crate::{
     config::{ClusterSettings, has_zone},
-    released::sentences::ZONES_HELP,
     types::{ShardId, StoreId},
     wire::{Problem, ProblemCode, Severity, SlowCause, SlowStore, StoreInfo, StoreState},
 };
+
+const ZONES_HELP: &str = "see location-labels in docs/reference/scheduling.md";
 
 fn notice(code: ProblemCode, what: String, remedy: String) -> Problem {
     Problem { code, severity: Severity::Notice, what, since_ms: None, under_way: String::new(), remedy }

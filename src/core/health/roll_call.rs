@@ -14,7 +14,7 @@ use crate::{
 pub enum Answer {
     /// There is none.
     Missing,
-    /// The store is there. A cluster with older builds has no checkups.
+    /// A node is there, and gives no checkup, as to a caller that is not registered.
     Present,
     /// A node has answered. It may have another store than the one that was meant.
     Checkup(Box<Checkup>),
@@ -49,7 +49,7 @@ pub struct RollCall {
     pub unreachable: Vec<(String, String)>,
     /// Those of these addresses at which a node answers that has a new data folder, and is no store yet.
     pub new_folders: Vec<String>,
-    /// The reports of the stores on their disks. A cluster with older builds has none.
+    /// The reports of the stores on their disks.
     pub disks: BTreeMap<StoreId, DiskReport>,
     /// The stores that Prophet holds for slow.
     pub slow: Vec<SlowStore>,

@@ -105,8 +105,7 @@ impl Prophet {
     /// Proposes the first administrator if this member leads a cluster without users.
     pub(super) fn add_first_admin(&mut self) {
         let Some(token_hash) = self.config.first_admin else { return };
-        let lacks_users =
-            self.meta().is_some_and(|meta| meta.users().is_empty() && meta.version() >= ClusterVersion::USERS);
+        let lacks_users = self.meta().is_some_and(|meta| meta.users().is_empty()) && !self.is_migrating();
         if !lacks_users || !self.group.has_applied_own_term() || self.pending_user_changes() > 0 {
             return;
         }
@@ -118,9 +117,6 @@ impl Prophet {
     }
 
     fn change_users(&mut self, ticket: Ticket, command: &Command) -> Option<ProphetReply> {
-        if self.meta()?.version() < ClusterVersion::USERS {
-            return Some(ProphetReply::Refused("some nodes run a build that knows no users".into()));
-        }
         self.propose_or_postpone(Waiting::UserChange(Some(ticket)), command)
     }
 

@@ -13,7 +13,7 @@ use super::{HeardStore, Prophet};
 use crate::{
     planted,
     probe::probe,
-    types::{ClusterVersion, Epoch, Instant, KeyRange, NodeToken, ReplicaId, Shard, StoreId},
+    types::{Epoch, Instant, KeyRange, NodeToken, ReplicaId, Shard, StoreId},
     wire::{Leaderless, MembershipAsk, Removal, ServedKeys},
 };
 
@@ -93,7 +93,7 @@ impl Prophet {
         };
         planted!(RemoveUnprovenKeys, let range = known);
         let served = self.served_parts(range, epoch, Instant::default());
-        if self.meta().is_some_and(|meta| meta.version() >= ClusterVersion::REMNANTS) && !needs_log {
+        if !needs_log {
             return !served.is_empty();
         }
         range.without(served).is_empty()

@@ -1,7 +1,4 @@
-//! Prophet's part of a diagnosis, and the cluster's health by heartbeats alone, which nodes of older builds ask for.
-//! Each question looks at all shards.
-
-use std::time::Duration;
+//! Prophet's part of a diagnosis. Each question looks at all shards.
 
 use super::{
     Prophet,
@@ -9,20 +6,12 @@ use super::{
     operator::Kind,
 };
 use crate::{
-    health::{Contact, Leader, Observed, ObservedStore, ShardCounts},
-    types::{Peer, PeerRole, Shard, ShardId, StoreId},
-    wire::{Health, Oversight, StoreInfo, StoreState},
+    health::Contact,
+    types::{PeerRole, ShardId, StoreId},
+    wire::{Oversight, StoreInfo, StoreState},
 };
 
-/// After this time without a heartbeat, and three heartbeats of a quiet shard, a shard counts as leaderless.
-const LEADER_SILENCE: Duration = Duration::from_secs(60);
-
 impl Prophet {
-    /// The health of the cluster, if this member leads.
-    pub fn survey(&self) -> Option<Health> {
-        (self.leader.is_held() && self.meta().is_some()).then(|| self.health())
-    }
-
     pub(super) fn oversight(&self) -> Oversight {
         let meta = self.meta().expect("checked by request");
         Oversight {
@@ -59,51 +48,6 @@ impl Prophet {
                 Some((shard.id, why))
             },
         )
-    }
-
-    fn health(&self) -> Health {
-        let (meta, silent) = (self.meta().expect("checked by request"), self.group.status().silent);
-        let stores = self.stores().into_iter().filter(|store| !store.state.is_gone());
-        let members = meta.members().into_iter().filter(|member| member.voter).map(|member| {
-            let silence = silent.iter().find(|(id, _)| *id == member.id);
-            (member.name, silence.map_or(Contact::Answers, |(_, silence)| Contact::Silent(Some(*silence))))
-        });
-        let leader = if self.has_heard_enough() {
-            Leader::Acts { repairs: self.leader.view().operators.count(Kind::Repair), blocked: self.beyond_repair() }
-        } else {
-            Leader::Waits
-        };
-        let mut shards = ShardCounts::new(meta.settings().max_replicas);
-        meta.shards().values().for_each(|shard| self.count(shard, &mut shards));
-        let stores = stores.map(|info| (info.id, self.observe(info))).collect();
-        let down_time = meta.settings().down_time();
-        Observed { leader, stores, members: members.collect(), shards, down_time }.health()
-    }
-
-    fn observe(&self, info: StoreInfo) -> ObservedStore {
-        let quarantined = self.leader.view().stores.get(&info.id).map_or(0, |heard| heard.quarantined.len());
-        let (contact, replicas) = (self.contact(info.id), self.leader.view().load(info.id).replicas);
-        ObservedStore { info, contact, replicas, quarantined }
-    }
-
-    fn count(&self, known: &Shard, shards: &mut ShardCounts) {
-        let heartbeat = self.leader.view().shards.get(&known.id);
-        let shard = heartbeat.map_or(known, |heartbeat| &heartbeat.route.shard);
-        let answers = |peer: &Peer| self.contact(peer.store) == Contact::Answers;
-        let has_leader = match heartbeat {
-            Some(heartbeat) => {
-                // Only a leader sends heartbeats, and that of a quiet shard sends few.
-                let heard = self.leader.view().shards_heard.get(&known.id).copied().unwrap_or_default();
-                let is_overdue = self.now.since(heard) > LEADER_SILENCE.max(self.shard_heartbeat_interval() * 24);
-                heartbeat.route.leader.as_ref().is_some_and(answers) && !is_overdue
-            }
-            // A new leader of Prophet lacks the heartbeats of some shards.
-            None => self.now.since(self.leader.view().since) <= self.patience(),
-        };
-        let follows =
-            |peer: &Peer| !has_leader || heartbeat.is_none_or(|heard| heard.caught_up.contains(&peer.replica));
-        let serves = |peer: &Peer| answers(peer) && !self.leader.view().is_quarantined(known.id, peer);
-        shards.add_with_laggards(shard, has_leader, serves, follows);
     }
 
     /// A new leader of Prophet waits for a store as if it had just been heard.

@@ -134,6 +134,8 @@ pub enum Ended {
     SecondCluster(ClusterId),
     /// Its log differs from its leader's.
     Forked(Fork),
+    /// It has joined a cluster that runs an older release.
+    OldCluster,
 }
 
 /// The output of a turn.

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use super::{Prophet, activity::Candidate, checker::OperatorDraft, operator::Kind, scheduler};
 use crate::{
     probe::probe,
-    types::{ClusterVersion, ShardId, StoreId},
+    types::{ShardId, StoreId},
     wire::{Activity, BoundaryOrder, HotKey},
 };
 
@@ -43,8 +43,7 @@ impl Prophet {
     /// Takes a store's report, and gives the orders for the shards that it leads.
     pub(super) fn hear_activity(&mut self, mut activity: Activity) -> Vec<BoundaryOrder> {
         let store = activity.store;
-        let is_known = self.meta().is_some_and(|meta| meta.version() >= ClusterVersion::RANGES);
-        if !is_known || !self.leader.view().stores.contains_key(&store) {
+        if !self.leader.view().stores.contains_key(&store) {
             return Vec::new();
         }
         let mut orders = self.order_merges(store, &std::mem::take(&mut activity.idle));

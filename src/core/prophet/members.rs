@@ -37,6 +37,9 @@ impl Prophet {
         let Some(meta) = self.meta().filter(|_| self.group.leads()) else {
             return Some(JoinReply::NotLeader(self.leader_peer()));
         };
+        if self.is_migrating() {
+            return Some(JoinReply::Later("Prophet is migrating the metadata of an older release".into()));
+        }
         if let Some(why) = too_old(*build, meta.version()) {
             return Some(JoinReply::Refused(why));
         }

@@ -13,7 +13,7 @@ use crate::{
     planted,
     probe::probe,
     threshold::{Threshold, threshold},
-    types::{ClusterVersion, DecisionKind, PeerRole, Shard, ShardId, StoreId},
+    types::{DecisionKind, PeerRole, Shard, ShardId, StoreId},
     wire::{BoundaryOrder, Leaderless, ProphetReply, ShardHeartbeat},
 };
 
@@ -34,13 +34,9 @@ fn ends(newer: &Shard, older: &Shard) -> bool {
 }
 
 impl Prophet {
-    fn knows_merges(&self) -> bool {
-        self.meta().is_some_and(|meta| meta.version() >= ClusterVersion::RANGES)
-    }
-
     /// The known shards whose end this descriptor proves.
     pub(super) fn ended_by(&self, shard: &Shard) -> Vec<Ended> {
-        let Some(meta) = self.meta().filter(|_| self.knows_merges()) else { return Vec::new() };
+        let Some(meta) = self.meta() else { return Vec::new() };
         let ended = |other: &Shard| ends(shard, other).then(|| (other.id, other.range.start.clone()));
         let within = meta.beginning_in(&shard.range);
         planted!(DropOverlapped, return within.chain(meta.before(&shard.range.start)).filter_map(ended).collect());
@@ -49,7 +45,7 @@ impl Prophet {
 
     /// Whether a shard that a store reports has ended. If that is news, it is added to `ended`.
     pub(super) fn has_ended(&mut self, shard: &Shard, ended: &mut Vec<Ended>) -> bool {
-        let Some(meta) = self.meta().filter(|_| self.knows_merges()) else { return false };
+        let Some(meta) = self.meta() else { return false };
         if meta.dropped(shard.id).is_some() {
             let (now, kept) = (self.now, self.patience() * 10);
             self.leader.view_mut().merges.offered.retain(|_, (_, heard)| now.since(*heard) < kept);
@@ -71,7 +67,7 @@ impl Prophet {
 
     /// A replica without a leader may be the only one that shows a merge, or be left over from one.
     pub(super) fn hear_leaderless(&mut self, replicas: &[Leaderless]) {
-        let Some(meta) = self.meta().filter(|_| self.knows_merges()) else { return };
+        let Some(meta) = self.meta() else { return };
         let (mut grown, mut ended) = (Vec::new(), Vec::new());
         for Leaderless { shard, .. } in replicas.iter().filter(|replica| meta.dropped(replica.shard.id).is_none()) {
             let covered = self.ended_by(shard);

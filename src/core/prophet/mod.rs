@@ -228,7 +228,9 @@ impl Prophet {
         self.group.tick(self.now, self.ticks, &BTreeSet::new());
         self.notice_leadership();
         self.call_members();
-        if self.group.leads() {
+        if self.group.leads() && self.is_migrating() {
+            self.finish_migration();
+        } else if self.group.leads() {
             self.promote_members();
             self.refill_ids();
             self.save_heartbeats();
@@ -330,7 +332,15 @@ impl Prophet {
     pub fn ready(&mut self, batch: &mut Batch) -> Result<ProphetReady, EngineError> {
         self.open_successor(batch.view())?;
         let mut out = std::mem::take(&mut self.next_ready);
+        let had_metadata = self.meta().is_some();
         let ready = self.group.ready(batch)?;
+        if !had_metadata && self.is_migrating() {
+            // This member has joined a cluster that runs an older release. It neither keeps nor acknowledges the
+            // snapshot, so it never becomes a voter that the group would miss, nor a leader that migrates the others.
+            *batch = Batch::new(batch.view().clone());
+            self.ended = Some(Ended::OldCluster);
+            return Ok(ProphetReady::default());
+        }
         self.write_successor(batch)?;
         self.turned = true;
         out.send_before_commit.extend(ready.send_before_commit.into_iter().filter_map(|message| self.send(message)));
@@ -437,7 +447,7 @@ impl Prophet {
 
     fn registered(&self, outcome: Outcome<Reply>) -> ProphetReply {
         match (outcome, self.meta()) {
-            (Outcome::Applied(Reply::Store(store)), Some(meta)) => {
+            (Outcome::Applied(Reply::Store(store)), Some(meta)) if !self.is_migrating() => {
                 ProphetReply::Registered { cluster: meta.cluster(), store, version: meta.version() }
             }
             (Outcome::Applied(Reply::Refused(why)), _) => ProphetReply::Refused(why),

@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::{Command, Ended, Outcome, Prophet, Reply, Send, Ticket, Waiting};
 use crate::{
     probe::probe,
-    types::{ClusterId, ClusterVersion, ReplicaId},
+    types::{ClusterId, ReplicaId},
     wire::{JoinReply, MemberInfo, ProphetReply},
 };
 
@@ -91,7 +91,7 @@ impl Prophet {
 
     fn propose_removal(&mut self, ticket: Option<Ticket>, member: MemberInfo, reason: String) -> Result<(), String> {
         // Only an administrator's removal has a ticket.
-        let may_return = ticket.is_none() && self.meta().is_some_and(|meta| meta.version() >= ClusterVersion::RESTORES);
+        let may_return = ticket.is_none();
         let command = if may_return { Command::ReplaceMember(member.id) } else { Command::RemoveMember(member.id) };
         if !self.propose(Waiting::Removal(ticket, member), &command) {
             return Err("Prophet takes no change of its members just now".into());

@@ -21,10 +21,12 @@ impl Prophet {
     pub(super) fn request(&mut self, ticket: Ticket, node: NodeToken, request: ProphetRequest) {
         let reply = match request {
             ProphetRequest::LogEnd => Some(self.log_end()),
-            ProphetRequest::GoOnAlone(lost) => self.go_on_alone(ticket, &lost, None),
-            ProphetRequest::CatchUpAndGoOn { lost, knowledge } => self.go_on_alone(ticket, &lost, Some(knowledge)),
+            ProphetRequest::GoOnAlone(_) | ProphetRequest::Health => {
+                Some(ProphetReply::Refused("this request is no longer in use".into()))
+            }
+            ProphetRequest::CatchUpAndGoOn { lost, knowledge } => self.go_on_alone(ticket, &lost, knowledge),
             ProphetRequest::Knowledge => Some(self.knowledge()),
-            request if self.group.leads() && self.meta().is_some() => self.serve(ticket, node, request),
+            request if self.may_serve(&request) => self.serve(ticket, node, request),
             request => {
                 self.note_caller(node, request);
                 Some(ProphetReply::NotLeader(self.leader_rpc()))
@@ -80,13 +82,13 @@ impl Prophet {
             ProphetRequest::PutUser(user) => return self.put_user(ticket, user),
             ProphetRequest::RemoveUser(name) => return self.remove_user(ticket, name),
             ProphetRequest::EditUser(name, edit) => {
-                return self.propose_since(ClusterVersion::USER_EDITS, ticket, &Command::EditUser(name, edit));
+                return self.propose_for_admin(ticket, &Command::EditUser(name, edit));
             }
             ProphetRequest::NoteBackup(time) => {
-                return self.propose_since(ClusterVersion::LAST_BACKUP, ticket, &Command::NoteBackup(time));
+                return self.propose_for_admin(ticket, &Command::NoteBackup(time));
             }
             ProphetRequest::NotePoint(time) => {
-                return self.propose_since(ClusterVersion::POINTS, ticket, &Command::NotePoint(time));
+                return self.propose_for_admin(ticket, &Command::NotePoint(time));
             }
             ProphetRequest::RaiseGeneration(generation) => {
                 let command = Command::RaiseGeneration(generation);
@@ -94,10 +96,10 @@ impl Prophet {
             }
             ProphetRequest::LastPoint => ProphetReply::LastBackup(self.meta()?.last_point()),
             ProphetRequest::LastBackup => ProphetReply::LastBackup(self.meta()?.last_backup()),
-            ProphetRequest::Health => ProphetReply::Health(self.survey().expect("checked by request")),
             ProphetRequest::Oversight => ProphetReply::Oversight(Box::new(self.oversight())),
             ProphetRequest::LogEnd
             | ProphetRequest::GoOnAlone(_)
+            | ProphetRequest::Health
             | ProphetRequest::CatchUpAndGoOn { .. }
             | ProphetRequest::Knowledge => unreachable!("any member answers these"),
         })
@@ -219,8 +221,6 @@ impl Prophet {
         }
         let version = self.meta().expect("checked by request").version();
         match known.state {
-            // A store that was removed before an upgrade may return with its old build, which knows no later variant.
-            StoreState::Removed if info.build < version => return ProphetReply::store_removed(info.id).without_cause(),
             StoreState::Removed => return ProphetReply::store_removed(info.id),
             StoreState::Lost => return ProphetReply::Refused(given_up(&info)),
             StoreState::Up | StoreState::Down | StoreState::Draining => {}

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use super::{Command, MetaMachine, Prophet, Ticket, Waiting};
 use crate::{
-    config::{ClusterSettings, HEARTBEATS_IN_DOWN_TIME},
+    config::HEARTBEATS_IN_DOWN_TIME,
     planted,
     types::StoreId,
     wire::{ProphetReply, StoreInfo, StoreState},
@@ -29,13 +29,6 @@ impl Prophet {
             Ok(proposed) => proposed,
             Err(why) => return Some(ProphetReply::Refused(why)),
         };
-        let needed = ClusterSettings::since(&key);
-        if self.meta()?.version() < needed {
-            let why = format!(
-                "{key} needs {needed}; it rises when all nodes run a newer build, and none holds the upgrade open"
-            );
-            return Some(ProphetReply::Refused(why));
-        }
         let is_shorter = changed.max_store_down_time < settings.max_store_down_time;
         if let Some(store) = self.unheard_store().filter(|_| is_shorter) {
             let why = format!("Prophet's leader is new and waits for a heartbeat of {store}");

@@ -23,7 +23,7 @@ const DETOUR: Duration = Duration::from_secs(2);
 /// A member that is to go on alone, and who asked for that.
 pub(super) enum Survivor {
     /// It applies its log, and then takes over the knowledge.
-    Applies(Ticket, Option<Box<Knowledge>>),
+    Applies(Ticket, Box<Knowledge>),
     /// It applies its log, and then follows the plan.
     Restores(Box<RestorePlan>),
     /// The last batch has the new group.
@@ -95,7 +95,7 @@ impl Prophet {
         &mut self,
         ticket: Ticket,
         lost: &[String],
-        knowledge: Option<Box<Knowledge>>,
+        knowledge: Box<Knowledge>,
     ) -> Option<ProphetReply> {
         if self.survivor.is_some() || !self.group.leadership().0.is_none() {
             return Some(ProphetReply::Later("it has a leader, or goes on alone already".into()));
@@ -103,7 +103,7 @@ impl Prophet {
         let members = self.meta().map(|meta| meta.members()).unwrap_or_default();
         let voters = || members.iter().filter(|member| member.voter);
         // The request may be an old one. A member that has joined since has a higher id, and is not the lost one.
-        let newest = knowledge.iter().flat_map(|known| &known.members).map(|member| member.id).max();
+        let newest = knowledge.members.iter().map(|member| member.id).max();
         let is_lost = |member: &MemberInfo| lost.contains(&member.name) && newest.is_none_or(|id| member.id <= id);
         let are_left = 2 * voters().filter(|member| !is_lost(member)).count() > voters().count();
         if are_left || !members.iter().any(|member| member.id == self.group.replica()) {
@@ -156,10 +156,8 @@ impl Prophet {
             Survivor::Applies(ticket, knowledge) => {
                 // Its own log may have removed it.
                 let Some(own) = self.own_info() else { return Ok(()) };
-                planted!(RecoverAlone, let knowledge = None);
-                if let Some(knowledge) = knowledge {
-                    machine.catch_up(*knowledge, batch)?;
-                }
+                planted!(RecoverAlone, let knowledge = Box::<Knowledge>::default());
+                machine.catch_up(*knowledge, batch)?;
                 (MemberInfo { voter: true, ..own }, Some(ticket))
             }
             Survivor::Restores(plan) => {

@@ -8,7 +8,7 @@ use std::{
 
 use super::losses::losses;
 use crate::{
-    types::{ClusterVersion, Incarnation, ReplicaId, StoreId, newest},
+    types::{Incarnation, ReplicaId, StoreId, newest},
     wire::{
         Knowledge, MemberInfo, RestoreAnswer, RestoreLoss, RestorePlan, RestoreQuestion, RestoreReport, StoreInfo,
         StoreState,
@@ -225,8 +225,6 @@ impl Wait {
         // Prophet may know splits and merges that no folder has, so only the replicas count.
         knowledge.shards =
             newest(participants.iter().flat_map(|report| &report.replicas)).into_iter().cloned().collect();
-        // Each waiting folder has this version, even if Prophet had not taken the last step to it.
-        knowledge.version = knowledge.version.max(ClusterVersion::RESTORES);
         let replicas = knowledge.shards.iter().flat_map(|shard| &shard.peers).map(|peer| peer.replica.0);
         let first_id =
             self.reports().map(|report| report.last_id).chain(replicas).fold(knowledge.stamp(), u64::max) + IDS_SKIPPED;

@@ -13,7 +13,7 @@ use super::{
 use crate::{
     planted,
     shard::Sums,
-    types::{ClusterVersion, Instant, Rng, ShardId},
+    types::{Instant, Rng, ShardId},
     wire::{Activity, Frozen, Op, RangeOp, TxnOp},
 };
 
@@ -101,16 +101,13 @@ impl Meter {
     }
 
     /// Reports to Prophet, at most once in `interval`.
-    pub fn report(&mut self, interval: Duration, version: ClusterVersion, cx: &mut Context) {
+    pub fn report(&mut self, interval: Duration, cx: &mut Context) {
         let window = cx.now.since(*self.since.get_or_insert(cx.now));
         if window < interval {
             return;
         }
         let (requests, mut samples) = (std::mem::take(&mut self.requests), std::mem::take(&mut self.samples));
         (self.since, self.stride, self.next_sample) = (Some(cx.now), 1, 0);
-        if version < ClusterVersion::RANGES {
-            return;
-        }
         let split_load = cx.config.settings.split_load as f64;
         if split_load == 0.0 || ((requests * REPORTED_PART) as f64) < split_load * window.as_secs_f64() {
             samples.clear();

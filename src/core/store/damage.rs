@@ -13,9 +13,9 @@ use crate::{
     engine::{BadRead, EngineError},
     probe::probe,
     raft::Group,
-    released::sentences::{BLAME, VALUE_LOST},
+    released::sentences::VALUE_LOST,
     shard::needs_old_value,
-    types::{ClusterVersion, KeyRange, ShardId, brief},
+    types::{KeyRange, ShardId, brief},
     wire::{DiskReply, DiskReport, Fate, Op, Refusal, RefusalCause, ReplicaHashes, TxnOp},
 };
 
@@ -28,7 +28,7 @@ pub(super) fn blame(error: EngineError, shard: ShardId) -> EngineError {
     match error {
         EngineError::BadFile(fault, read) => EngineError::BadFile(
             fault,
-            BadRead { why: format!("{read}{BLAME}{}", shard.0), shard: Some(shard), ..read },
+            BadRead { why: format!("{read}, in a turn of {shard}"), shard: Some(shard), ..read },
         ),
         other => other,
     }
@@ -129,14 +129,6 @@ impl Store {
     /// The node has found, repaired or sought damaged values. These are all that are left.
     pub(super) fn learn_damage(&mut self, values: BTreeMap<Bytes, Damaged>) {
         self.damage.values = values;
-        if self.cluster_version < ClusterVersion::REPAIRS {
-            // No peer sends a copy, so Prophet has to replace these replicas.
-            for key in self.damage.values.keys().cloned().collect::<Vec<_>>() {
-                for shard in self.keys.shards_in(&KeyRange::of_key(&key)) {
-                    self.quarantine(shard, self.damage.refusal(&key).to_string());
-                }
-            }
-        }
         self.resume_stalled(false);
     }
 

@@ -28,7 +28,7 @@ use crate::{
     raft::Group,
     shard::KvMachine,
     threshold::{Threshold, threshold},
-    types::{ClusterVersion, Shard, ShardId},
+    types::{Shard, ShardId},
     wire::{Fullness, Op, RaftMessage, RangeOp, Refusal},
 };
 
@@ -161,9 +161,7 @@ impl Store {
     fn announce_fullness(&mut self) {
         let fullness = self.fullness();
         self.disk_space.announced = fullness;
-        if self.cluster_version >= ClusterVersion::REPAIRS {
-            self.out.send_before_commit.extend(self.peers.neighbours().map(|to| Send::Fullness { to, fullness }));
-        }
+        self.out.send_before_commit.extend(self.peers.neighbours().map(|to| Send::Fullness { to, fullness }));
     }
 
     /// The data files have this slack.
@@ -229,7 +227,7 @@ impl Store {
 
     /// One replica in a tick asks, the one that has waited longest.
     fn ask_for_smaller_snapshot(&mut self) {
-        if !self.has_no_space_for_entries() || self.cluster_version < ClusterVersion::REPAIRS {
+        if !self.has_no_space_for_entries() {
             return self.disk_space.starved.clear();
         }
         let first = self.disk_space.starved.iter().map(|(shard, due)| (*due, *shard)).min();

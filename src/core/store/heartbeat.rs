@@ -62,7 +62,7 @@ impl Store {
         self.features.splits.tick(|shard| self.features.merges.has(shard), &mut context!(self));
         self.features.merges.tick(&mut context!(self));
         self.settle_shards();
-        self.features.activity.report(self.shard_heartbeat_interval(), self.cluster_version, &mut context!(self));
+        self.features.activity.report(self.shard_heartbeat_interval(), &mut context!(self));
         let sources = Sources::new(&self.replicas, &self.features.histories, self.tokens.last());
         self.features.polls.tick(now, &sources, &mut self.out);
         self.features.histories.tick(now);

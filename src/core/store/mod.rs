@@ -167,8 +167,8 @@ impl Store {
             readers: Readers::default(),
             waiting: WaitingRequests::default(),
             tokens: Tokens::default(),
-            newest_used: ClusterVersion::FIRST,
-            cluster_version: ClusterVersion::FIRST,
+            newest_used: ClusterVersion::OLDEST,
+            cluster_version: ClusterVersion::OLDEST,
             answered_bytes: 0,
             out: StoreReady::default(),
             now: Instant::default(),
@@ -210,7 +210,7 @@ impl Store {
 
     /// Whether all nodes know pinned boundaries.
     fn can_pin(&self) -> bool {
-        self.cluster_version >= ClusterVersion::RANGES
+        self.cluster_version >= ClusterVersion::OLDEST
     }
 
     /// No simulator checks the facts of this store, so it need not report those of each request.

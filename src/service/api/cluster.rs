@@ -112,7 +112,6 @@ impl Range {
     pub fn new(start: &[u8], end: &[u8]) -> Range {
         let [(start, start_base64), (end, end_base64)] = [start, end].map(|key| {
             let text = String::from_utf8_lossy(key).into_owned();
-            // Valid text with that character gets the field too, so its absence marks the answer of an older node.
             let base64 = text.contains(char::REPLACEMENT_CHARACTER).then(|| BASE64_STANDARD.encode(key));
             (text, base64)
         });
@@ -135,11 +134,9 @@ impl Range {
     }
 }
 
-/// Releases up to 0.1.4 send only the text. Each byte that it has lost counts as 0xff, which is right for the prefix of
-/// the etcd layer's rows, and orders the boundary rightly against all ASCII keys.
+/// The bytes of a boundary. Its `text` is exact unless there is a `base64`.
 fn boundary(text: &str, base64: Option<&str>) -> Vec<u8> {
-    let guess = || Vec::from_iter(text.split(char::REPLACEMENT_CHARACTER).map(str::as_bytes)).join(&0xff);
-    base64.and_then(|base64| BASE64_STANDARD.decode(base64).ok()).unwrap_or_else(guess)
+    base64.and_then(|base64| BASE64_STANDARD.decode(base64).ok()).unwrap_or_else(|| text.into())
 }
 
 /// Counts the changes of a shard.

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::users::Role;
 
 /// With this header `/export`, and an administrator's `/scan` and `/txn`, reach the rows of the etcd layer. A write
-/// reserves their range first. Older nodes ignore it.
+/// reserves their range first.
 pub const ETCD_ROWS: (&str, &str) = ("etcd-rows", "true");
 
 /// A page of the rows of one shard. Its keys and values are escaped as in the files of a backup.
@@ -21,8 +21,7 @@ pub struct Page {
     pub end: String,
     /// The parameters of the next page, which shows the same moment; null at the end of the shard.
     pub next: Option<Next>,
-    /// For each row with a TTL its line, counted from 0, and the milliseconds that it has left. It is null before
-    /// cluster version 7.
+    /// For each row with a TTL its line, counted from 0, and the milliseconds that it has left.
     pub ttls: Option<Vec<(usize, u64)>>,
     /// The number of the cluster.
     pub cluster_id: Option<u64>,

@@ -5,8 +5,8 @@
 //!   (test `modules_import_only_those_below_them`);
 //! - none of them travels between nodes, where a type may not get a field (by construction);
 //! - fields are written in the order in which they stand here (by construction);
-//! - a field that a release lacks has a default, so that a newer program reads the answers of older nodes
-//!   (test `a_status_of_28b82ad_is_understood`).
+//! - a field that the previous release lacks has a default, so that this build's programs read the answers of its nodes
+//!   (by construction).
 
 pub mod batch;
 pub mod cluster;

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use matrixkv_base::{released::sentences::code_by_words, wire::ProblemCode};
+use matrixkv_base::wire::ProblemCode;
 
 use super::ErrorCode;
 
@@ -67,7 +67,7 @@ pub struct HotKey {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub struct Problem {
-    /// Its kind, which keeps its meaning. Later releases may add codes, and nodes before 0.1.5 send none.
+    /// Its kind, which keeps its meaning. Later releases may add codes.
     #[serde(default)]
     #[cfg_attr(test, schemars(extend("examples" = <matrixkv_base::wire::ProblemCode as strum::VariantNames>::VARIANTS)))]
     pub code: String,
@@ -84,13 +84,9 @@ pub struct Problem {
 }
 
 impl Problem {
-    /// Whether it has this code. A node before 0.1.5 sends none.
+    /// Whether it has this code.
     pub fn is(&self, code: ProblemCode) -> bool {
-        if self.code.is_empty() {
-            code_by_words(&self.what, &self.remedy) == code
-        } else {
-            self.code == <&str>::from(code)
-        }
+        self.code == <&str>::from(code)
     }
 }
 

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 pub struct Timeline {
     /// The latest 200 events of each kind, the oldest first. Only an administrator gets commands.
     pub events: Vec<TimelineEvent>,
-    /// The nodes whose latest events may be missing, since they do not answer or the cluster has older builds.
+    /// The nodes whose latest events may be missing, since they do not answer.
     pub missing_nodes: Vec<String>,
     /// Empty.
     pub error: String,

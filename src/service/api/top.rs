@@ -15,7 +15,7 @@ pub struct Top {
     pub keys: Vec<Busy>,
     /// The latest requests that took longer than `limits.slow-request`, the latest first.
     pub slow_requests: Vec<SlowRequest>,
-    /// The nodes whose requests are not counted, since they do not answer or run an older build.
+    /// The nodes whose requests are not counted, since they do not answer.
     pub missing_nodes: Vec<String>,
     /// Empty.
     pub error: String,

@@ -79,14 +79,14 @@ pub enum Change {
         /// Prefixes of the keys that it may read and write.
         #[serde(default)]
         write: Vec<String>,
-        /// The user whose keyspace of etcd's API it has in place of its own, or `default`. It needs cluster version 15.
+        /// The user whose keyspace of etcd's API it has in place of its own, or `default`.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         keyspace: Option<String>,
         /// Whether `read` and `write` also limit its keys in the keyspace of another user. That is the default, and needs
         /// cluster version 18. With false, any `write` allows writing that whole keyspace.
         #[serde(default, rename = "prefixes-apply", skip_serializing_if = "Option::is_none")]
         prefixes_apply: Option<bool>,
-        /// Whether it has the right to back up. It needs cluster version 16, as do the last three commands.
+        /// Whether it has the right to back up.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         backup: bool,
     },
@@ -148,7 +148,7 @@ pub struct Rights {
 pub struct UserChanged {
     /// Empty.
     pub error: String,
-    /// All nodes. Before cluster version 16 it is missing, and nodes hear of the change within five seconds.
+    /// All nodes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nodes: Vec<NodeKnowledge>,
 }

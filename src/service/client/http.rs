@@ -37,11 +37,10 @@ pub enum RequestError {
     Lost(String),
 }
 
-/// The fields of an error's answer by which a client decides. Older nodes send only the text.
+/// The fields of an error's answer by which a client decides.
 #[derive(Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) struct Refused {
-    pub error: String,
     pub code: Option<String>,
     pub next_number: Option<u64>,
 }

@@ -34,16 +34,12 @@ pub use program::page;
 pub use program::{Client, Page};
 pub use request::{KEY_PATH, key_path};
 pub use rows::Rows;
+#[doc(hidden)]
+pub use sessions::version_in;
 pub use transact::Transaction;
 #[doc(hidden)]
 pub use txn::txn_result;
 pub use txn::{Step, StepResult, Txn, TxnResult};
 pub use watch::{Event, Start, Watch};
 
-// Programs that name the router's items by these paths keep compiling.
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub use crate::router::{
-    AddressBook, Answer, CallError, Check, ClusterStatus, Discovery, LocalCall, ProphetClient, RouteCache, Router, Rpc,
-};
 pub use crate::wire::{Versioned, When};

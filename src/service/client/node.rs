@@ -261,7 +261,7 @@ impl Node {
                 let own_hint = hint_of(&answer);
                 return batch.deliver(answer.into_body(), own_hint).await;
             }
-            // An older build lacks the route, and a proxy may not pass it, or not so long a body. Nothing has happened.
+            // A proxy may not pass the route, or not so long a body. Nothing has happened.
             status @ 300..500 if !matches!(status, 401 | 408 | 429) => {
                 self.state().unbatched_until = env.now() + UNBATCHED_FOR;
                 batch.end(&Outcome::Alone);

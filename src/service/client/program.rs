@@ -90,7 +90,7 @@ impl<E: Env> Client<E> {
     /// [`Failure::Unknown`]. No try begins later than `period` after the first, so it should be several time-outs. A
     /// period above five minutes counts as five minutes, since a shard remembers a write for ten.
     ///
-    /// Before cluster version 12 it uses an `Idempotency-Key` instead, of which a key takes 256 in ten minutes.
+    /// A write fails with [`Failure::Invalid`] if the cluster is older than release 0.1.7.
     #[must_use]
     pub fn with_retries(mut self, period: Duration) -> Self {
         self.retries = Some(Arc::new(Retries::new(period, self.nodes.env.rng())));
@@ -175,11 +175,11 @@ impl<E: Env> Client<E> {
 
     /// Up to `rows_max` rows from the key `start` on. They show one moment, and the next page may show a later one.
     pub async fn scan(&self, start: impl AsRef<[u8]>, rows_max: usize) -> Result<Page, Failure> {
-        self.scan_page(start.as_ref(), "", rows_max).await
+        self.scan_page(start.as_ref(), b"", rows_max).await
     }
 
     /// Up to `rows_max` rows of a range or a prefix, from its last key backwards. For the next page, `next` replaces the
-    /// end of `keys`. A page shows one moment. It needs cluster version 16.
+    /// end of `keys`. A page shows one moment.
     ///
     /// ```no_run
     /// # use matrixkv_service as matrixkv;
@@ -196,10 +196,10 @@ impl<E: Env> Client<E> {
     }
 
     /// As [`Self::scan`], before `end` unless that is empty.
-    pub(super) async fn scan_page(&self, start: &[u8], end: &str, rows_max: usize) -> Result<Page, Failure> {
-        let start = BASE64_STANDARD.encode(start);
-        let [start, end] = [start.as_str(), end].map(|key| utf8_percent_encode(key, NON_ALPHANUMERIC));
-        self.read_page(&format!("/scan?start-base64={start}&end={end}&limit={rows_max}")).await
+    pub(super) async fn scan_page(&self, start: &[u8], end: &[u8], rows_max: usize) -> Result<Page, Failure> {
+        let [start, end] = [start, end].map(|key| BASE64_STANDARD.encode(key));
+        let [start, end] = [&start, &end].map(|key| utf8_percent_encode(key, NON_ALPHANUMERIC));
+        self.read_page(&format!("/scan?start-base64={start}&end-base64={end}&limit={rows_max}")).await
     }
 
     async fn read_page(&self, path: &str) -> Result<Page, Failure> {

@@ -1,5 +1,4 @@
-//! Repeats requests for a program that has asked for it. All copies of a write have one number in a session, or on
-//! an older cluster one `Idempotency-Key`.
+//! Repeats requests for a program that has asked for it. All copies of a write have one number in a session.
 //!
 //! Invariants:
 //! - after a try that may have happened, a write ends as done or as [`Failure::Unknown`]
@@ -25,7 +24,7 @@ use crate::{
     env::{Backoff, Env, within},
     invariant::invariant,
     probe::probe,
-    types::{Attempts, ClusterVersion, Rng},
+    types::{Attempts, Rng},
     wire::StaleNumber,
 };
 
@@ -45,8 +44,6 @@ pub(super) struct Retries {
     pub period: Duration,
     /// The shortest and the longest pause between two tries.
     pub pauses: RangeInclusive<Duration>,
-    /// Writes have an `Idempotency-Key` from this version of the cluster on.
-    pub keys_since: ClusterVersion,
     pub sessions: Sessions,
     rng: Mutex<Rng>,
     retried: Mutex<Retried>,
@@ -68,17 +65,14 @@ pub struct Retried {
 #[derive(Default)]
 struct OpenWrite<'a> {
     lease: Option<Lease<'a>>,
-    has_key: bool,
     attempts: Attempts,
 }
 
 impl OpenWrite<'_> {
     async fn send<E: Env>(&self, nodes: &Nodes<E>, request: Request<'_>, key: &str) -> Result<Answer, RequestError> {
         let mut headers = request.headers.to_vec();
-        // The key goes along with a session too, in case an older cluster has taken over these addresses.
-        if self.has_key {
-            headers.push(("idempotency-key", key));
-        }
+        // The key goes along with the session, in case a proxy drops the header that it does not know.
+        headers.push(("idempotency-key", key));
         if let Some(lease) = &self.lease {
             headers.push(("client-session", &lease.header));
         }
@@ -92,7 +86,6 @@ impl Retries {
         Retries {
             period: period.min(PERIOD_MAX),
             pauses: PAUSE_MIN..=PAUSE_MAX,
-            keys_since: ClusterVersion::FIRST,
             rng: Mutex::new(rng),
             sessions,
             retried: Mutex::default(),
@@ -115,12 +108,9 @@ impl Retries {
         let open = tokio::sync::Mutex::new(OpenWrite::default());
         let try_once = || async {
             let mut open = open.lock().await;
-            if open.lease.is_none() && !open.attempts.may_have_happened() {
-                let version = self.sessions.cluster_version(nodes).await?;
-                open.has_key = version >= self.keys_since;
-                if version >= ClusterVersion::SESSIONS {
-                    open.lease = Some(self.sessions.lease(nodes.env.unix_time(), 0));
-                }
+            if open.lease.is_none() {
+                self.sessions.cluster_version(nodes).await?;
+                open.lease = Some(self.sessions.lease(nodes.env.unix_time(), 0));
             }
             let mut answer = open.send(nodes, request, &key).await;
             let mut renumbered = 0;
@@ -138,9 +128,6 @@ impl Retries {
                 answer = open.send(nodes, request, &key).await;
             }
             let result = judge(answer);
-            if result.is_ok() && open.attempts.may_have_happened() && open.lease.is_none() {
-                self.retried().without_session += 1;
-            }
             open.attempts.note(matches!(result, Err(Failure::Unknown(_))));
             result
         };
@@ -210,9 +197,7 @@ fn stale_number(answer: &Answer) -> Option<StaleNumber> {
     if answer.status != 409 {
         return None;
     }
-    let refused = Refused::of(answer)?;
-    // Only the text of an older node has the number.
-    refused.next_number.map(|next| StaleNumber { next }).or_else(|| StaleNumber::parse(&refused.error))
+    Some(StaleNumber { next: Refused::of(answer)?.next_number? })
 }
 
 /// The refusal of a copy says nothing of the tries before it.

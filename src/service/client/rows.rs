@@ -45,17 +45,14 @@ impl<E: Env> Client<E> {
     pub fn rows(&self, keys: Keys) -> Rows {
         let pages = stream::try_unfold((self.clone(), Some(keys)), |(client, rest)| async move {
             let Some(rest) = rest.filter(|rest| rest.contains(&rest.start)) else { return Ok(None) };
-            // Older builds take only text as the end. Past any other end, it reads at most one page.
-            let end = str::from_utf8(&rest.end).unwrap_or_default();
-            let mut page = client.scan_page(&rest.start, end, PAGE_ROWS.get()).await?;
-            page.rows.retain(|(key, _)| rest.contains(key));
+            let page = client.scan_page(&rest.start, &rest.end, PAGE_ROWS.get()).await?;
             let rest = page.next.map(|start| Keys { start, ..rest });
             Ok::<_, Failure>(Some((stream::iter(page.rows.into_iter().map(Ok)), (client, rest))))
         });
         Rows(pages.try_flatten().fuse().boxed())
     }
 
-    /// As [`Self::rows`], from the last key backwards. It needs cluster version 16.
+    /// As [`Self::rows`], from the last key backwards.
     pub fn rows_reverse(&self, keys: Keys) -> Rows {
         let first = (self.clone(), Some(keys), FIRST_REVERSE_ROWS);
         let pages = stream::try_unfold(first, |(client, rest, rows_max)| async move {

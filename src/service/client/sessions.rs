@@ -12,14 +12,7 @@ use super::{
     nodes::Nodes,
     request::Request,
 };
-use crate::{
-    env::Env,
-    invariant::invariant,
-    types::{ClusterVersion, Instant},
-};
-
-/// A cluster without sessions is asked again after this time, since it may have been upgraded.
-const ASK_AGAIN_AFTER: Duration = Duration::from_secs(1);
+use crate::{env::Env, invariant::invariant, types::ClusterVersion};
 
 /// All sessions of one client.
 pub(super) struct Sessions {
@@ -30,9 +23,8 @@ pub(super) struct Sessions {
 
 #[derive(Default)]
 struct State {
-    /// The highest version that a node has named. That of a cluster never falls.
-    version: ClusterVersion,
-    next_question: Instant,
+    /// The version of the cluster, once a node has named one that this build supports. It never falls.
+    version: Option<ClusterVersion>,
     slots: usize,
     /// The last one is leased first, so that the others expire when fewer writes run at once.
     free_slots: Vec<usize>,
@@ -54,11 +46,10 @@ impl Sessions {
         Sessions { client, state: Mutex::default() }
     }
 
-    /// The version of the cluster, as far as it decides how retries are recognized. A build without sessions would
-    /// ignore their header.
+    /// The version of the cluster at the first call. It fails for a cluster that is too old for this build, which may
+    /// ignore the header of a session and apply each retry.
     pub async fn cluster_version<E: Env>(&self, nodes: &Nodes<E>) -> Result<ClusterVersion, Failure> {
-        let State { version, next_question, .. } = *self.state();
-        if version >= ClusterVersion::SESSIONS || nodes.env.now() < next_question {
+        if let Some(version) = self.state().version {
             return Ok(version);
         }
         let mut last = "no node is given".to_owned();
@@ -66,10 +57,9 @@ impl Sessions {
             let answer = node.ask(&nodes.env, nodes.timeout, Request::get("/version")).await;
             match answer.map_err(|error| error.to_string()).and_then(|(answer, _)| version_in(&answer)) {
                 Ok(version) => {
-                    let mut state = self.state();
-                    state.version = state.version.max(version);
-                    state.next_question = nodes.env.now() + ASK_AGAIN_AFTER;
-                    return Ok(state.version);
+                    version.demand_supported().map_err(|old| Failure::Invalid(old.to_string()))?;
+                    self.state().version = Some(version);
+                    return Ok(version);
                 }
                 Err(why) => last = why,
             }
@@ -95,17 +85,17 @@ impl Sessions {
     }
 }
 
-/// The version in an answer to `GET /version`. A node that is starting or overloaded must not pass for an old cluster,
-/// or writes through the other nodes would go without a session.
-pub(crate) fn version_in(answer: &Answer) -> Result<ClusterVersion, String> {
+/// The version in an answer to `GET /version`. An error says that another node, or a later try, may know it.
+pub fn version_in(answer: &Answer) -> Result<ClusterVersion, String> {
     let build: serde_json::Value = serde_json::from_slice(&answer.body).unwrap_or_default();
     match (answer.status, build["cluster-version"].as_u64()) {
         (408 | 429 | 500.., _) => Err(reason(answer.status, &answer.body)),
-        // Some builds without sessions show their version only to viewers.
-        (401 | 403, _) => Ok(ClusterVersion::WRITE_IDS),
         (_, Some(0)) => Err("the node is not registered with Prophet yet".into()),
         (_, Some(version)) => Ok(ClusterVersion(version.try_into().unwrap_or(u16::MAX))),
-        (_, None) => Ok(ClusterVersion::FIRST),
+        // The first releases name their build, but no cluster version.
+        (200, None) if build["wire"].is_u64() => Ok(ClusterVersion::FIRST),
+        // A proxy may pass only some routes on.
+        (_, None) => Ok(ClusterVersion::OLDEST),
     }
 }
 

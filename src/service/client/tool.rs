@@ -2,8 +2,8 @@
 //! of [`super::Client`], for any route.
 //!
 //! A try without an answer may wait in a paused node, and arrive long after the tool has exited. Invariants:
-//! - once a write has an answer, none of its tries takes effect any more. The exception is a cluster without sessions,
-//!   and [`Retried::without_session`] counts it (test `no_write_of_a_load_or_a_bench_arrives_late`);
+//! - once a write has an answer, none of its tries takes effect any more.
+//!   (test `no_write_of_a_load_or_a_bench_arrives_late`);
 //! - a command, which no session covers, is never sent again after a try that may have happened
 //!   (test `a_single_command_is_sent_once_and_reports_its_unknown_outcome`).
 
@@ -41,10 +41,8 @@ impl<E: Env> Tool<E> {
     /// A client that repeats each request for up to `timeout`.
     pub fn new(env: &E, addresses: &[String], timeout: Duration) -> Self {
         let mut retries = Retries::new(timeout, env.rng());
-        // The usual limit keeps retries within the memory of an `Idempotency-Key`. A tool warns instead.
+        // The usual limit keeps retries within the memory of an `Idempotency-Key`. A session has no such limit.
         retries.period = timeout;
-        // An older cluster would refuse every write with that header.
-        retries.keys_since = ClusterVersion::WRITE_IDS;
         // The keys of a load are sorted, so hints would leave all work on its requests to one leader at a time.
         Tool { nodes: Client::with_env(env.clone(), addresses).nodes.round_robin(), retries }
     }
@@ -53,8 +51,6 @@ impl<E: Env> Tool<E> {
     pub fn for_bench(env: &E, addresses: &[String], timeout: Duration) -> Self {
         let mut tool = Tool::new(env, addresses, timeout);
         tool.retries.pauses = BENCH_PAUSE..=BENCH_PAUSE;
-        // A bench would soon exhaust the quota that each key has for writes with an `Idempotency-Key`.
-        tool.retries.keys_since = ClusterVersion::SESSIONS;
         tool
     }
 
@@ -77,7 +73,7 @@ impl<E: Env> Tool<E> {
         self.retries.run(self.env(), try_once).await
     }
 
-    /// The version of the cluster, as far as it decides whether writes have sessions.
+    /// The version of the cluster. It fails if that is too old for this build.
     pub async fn cluster_version(&self) -> Result<ClusterVersion, Failure> {
         self.retries.sessions.cluster_version(&self.nodes).await
     }

@@ -11,9 +11,9 @@ use crate::{
     health::{Answer, Diagnosis, Leader, MemberAnswer, RollCall},
     metrics::telemetry::Telemetry,
     router::{AddressBook, ClusterStatus, Router},
-    types::{ClusterVersion, Instant, ReplicaId, ShardId, ShardRoute, StoreId},
+    types::{Instant, ReplicaId, ShardId, ShardRoute, StoreId},
     wire::{
-        DiskRequest, Health, HotKey, LongLock, MemberInfo, Oversight, ProphetReply, ProphetRequest, Request, Response,
+        DiskRequest, HotKey, LongLock, MemberInfo, Oversight, ProphetReply, ProphetRequest, Request, Response,
         SlowStore, StoreInfo, Top, Traffic,
     },
 };
@@ -41,17 +41,16 @@ impl<E: Env> HealthChecker<E> {
             let began = self.router.env().now();
             let overseen = within(self.router.env(), PROPHET_PATIENCE, self.oversee()).await;
             let overseen = overseen.unwrap_or_else(|| Err("no member answers in time".into()));
-            let by_heartbeats = overseen.as_ref().ok().and_then(|(_, health)| health.clone());
             let has_prophet = overseen.is_ok();
-            let call = self.call_all(overseen.map(|(oversight, _)| oversight));
+            let call = self.call_all(overseen);
             let verifier = Verifier::new(self.router.clone());
             let (call, long_locks, hot_keys, (last_backup, last_point), remnants) = join5(
                 call,
                 self.long_locks(),
                 self.hot_keys(has_prophet),
                 join(
-                    self.time_of(has_prophet, ClusterVersion::LAST_BACKUP, ProphetRequest::LastBackup),
-                    self.time_of(has_prophet, ClusterVersion::POINTS, ProphetRequest::LastPoint),
+                    self.time_of(has_prophet, ProphetRequest::LastBackup),
+                    self.time_of(has_prophet, ProphetRequest::LastPoint),
                 ),
                 verifier.remnants(),
             )
@@ -63,7 +62,6 @@ impl<E: Env> HealthChecker<E> {
             diagnosis.last_point = last_point;
             diagnosis.add_long_locks(long_locks);
             self.look_again(&mut diagnosis, began, |_| true).await;
-            by_heartbeats.into_iter().for_each(|health| diagnosis.add_heartbeats(health));
             diagnosis
         })
     }
@@ -110,15 +108,11 @@ impl<E: Env> HealthChecker<E> {
         }
     }
 
-    /// The counts of requests of each store that is in use; `None` for one that does not answer. In a cluster with
-    /// older builds only this node is asked.
+    /// The counts of requests of each store that is in use; `None` for one that does not answer.
     pub fn traffic(&self) -> BoxFuture<'_, Vec<(StoreId, Option<Traffic>)>> {
         Box::pin(async move {
-            let may_ask_all = self.router.knows(ClusterVersion::REPORTS);
             let mut stores: Vec<StoreInfo> = self.router.address_book().stores.values().cloned().collect();
-            stores.retain(|info| {
-                !info.state.is_gone() && (may_ask_all || self.router.rpc().is_own(&info.client_address))
-            });
+            stores.retain(|info| !info.state.is_gone());
             let answers = stores.into_iter().map(async |info| {
                 let call = self.router.rpc().call(
                     Channel::Client,
@@ -138,14 +132,10 @@ impl<E: Env> HealthChecker<E> {
     /// The origin of the load of each store that is in use, likewise.
     pub fn tops(&self) -> BoxFuture<'_, Vec<(StoreInfo, Option<Top>)>> {
         Box::pin(async move {
-            let may_ask_all = self.router.knows(ClusterVersion::REPAIRS);
             let mut stores: Vec<StoreInfo> = self.router.address_book().stores.values().cloned().collect();
             stores.retain(|info| !info.state.is_gone());
             let answers = stores.into_iter().map(async |info| {
                 let (rpc, address) = (self.router.rpc(), &info.client_address);
-                if !may_ask_all && !rpc.is_own(address) {
-                    return (info, None);
-                }
                 match rpc.call(Channel::Client, address, Request::Top, self.peer_patience()).await {
                     Ok(Response::Top(store, top)) if store == info.id => (info, Some(*top)),
                     _ => (info, None),
@@ -155,12 +145,9 @@ impl<E: Env> HealthChecker<E> {
         })
     }
 
-    /// The requests in a second to each shard, over the nodes that answer. `None` in a cluster with older builds.
-    pub fn shard_loads(&self) -> BoxFuture<'_, Option<BTreeMap<ShardId, f64>>> {
+    /// The requests in a second to each shard, over the nodes that answer.
+    pub fn shard_loads(&self) -> BoxFuture<'_, BTreeMap<ShardId, f64>> {
         Box::pin(async move {
-            if !self.router.knows(ClusterVersion::SHARD_LOAD) {
-                return None;
-            }
             let mut stores: Vec<StoreInfo> = self.router.address_book().stores.values().cloned().collect();
             stores.retain(|info| !info.state.is_gone());
             let answers = stores.into_iter().map(async |info| {
@@ -177,21 +164,18 @@ impl<E: Env> HealthChecker<E> {
                     *rates.entry(shard).or_default() += requests as f64 / seconds;
                 }
             }
-            Some(rates)
+            rates
         })
     }
 
     /// Copies new records from the `count` stores that follow this node's own by their ids, and says of each store
-    /// whether it has answered. In a cluster with older builds no store is asked.
+    /// whether it has answered.
     pub fn copy_telemetry<'a>(
         &'a self,
         telemetry: &'a Telemetry,
         count: usize,
     ) -> BoxFuture<'a, Vec<(StoreInfo, bool)>> {
         Box::pin(async move {
-            if !self.router.knows(ClusterVersion::TELEMETRY) {
-                return Vec::new();
-            }
             let answers = self.other_stores().into_iter().take(count).map(async |info| {
                 let request = Request::Telemetry(telemetry.cursor());
                 match self.router.rpc().call(Channel::Client, &info.client_address, request, self.peer_patience()).await
@@ -207,14 +191,6 @@ impl<E: Env> HealthChecker<E> {
         })
     }
 
-    /// The names of the nodes that [`Self::copy_telemetry`] may not ask.
-    pub fn nodes_without_telemetry(&self) -> Vec<String> {
-        if self.router.knows(ClusterVersion::TELEMETRY) {
-            return Vec::new();
-        }
-        self.other_stores().into_iter().map(|info| info.name).collect()
-    }
-
     /// The other stores in use, as a ring that begins behind this node's own. A node without a store may ask none.
     fn other_stores(&self) -> Vec<StoreInfo> {
         let own = self.router.store();
@@ -228,21 +204,16 @@ impl<E: Env> HealthChecker<E> {
         self.router.rpc().patience(PEER_PATIENCE)
     }
 
-    /// Asks Prophet for a part of the diagnosis that clusters have since `version`, and that may stay out.
-    async fn ask_for_part(
-        &self,
-        has_prophet: bool,
-        version: ClusterVersion,
-        request: ProphetRequest,
-    ) -> Option<ProphetReply> {
-        if !has_prophet || !self.router.knows(version) {
+    /// Asks Prophet for a part of the diagnosis that may stay out.
+    async fn ask_for_part(&self, has_prophet: bool, request: ProphetRequest) -> Option<ProphetReply> {
+        if !has_prophet {
             return None;
         }
         within(self.router.env(), self.peer_patience(), self.router.prophet().ask(request)).await?.ok()
     }
 
     async fn slow_stores(&self, has_prophet: bool) -> Vec<SlowStore> {
-        match self.ask_for_part(has_prophet, ClusterVersion::REPAIRS, ProphetRequest::SlowStores(None)).await {
+        match self.ask_for_part(has_prophet, ProphetRequest::SlowStores(None)).await {
             Some(ProphetReply::SlowStores(slow)) => slow,
             _ => Vec::new(),
         }
@@ -250,9 +221,7 @@ impl<E: Env> HealthChecker<E> {
 
     /// The locks that last too long, from all nodes that answer in time.
     async fn long_locks(&self) -> Vec<LongLock> {
-        let addresses =
-            if self.router.knows(ClusterVersion::TRANSACTIONS) { self.router.store_addresses() } else { Vec::new() };
-        let answers = addresses.into_iter().map(async |address| {
+        let answers = self.router.store_addresses().into_iter().map(async |address| {
             match self.router.rpc().call(Channel::Client, &address, Request::LongLocks, self.peer_patience()).await {
                 Ok(Response::LongLocks(locks)) => locks,
                 _ => Vec::new(),
@@ -262,37 +231,28 @@ impl<E: Env> HealthChecker<E> {
     }
 
     async fn hot_keys(&self, has_prophet: bool) -> Vec<HotKey> {
-        match self.ask_for_part(has_prophet, ClusterVersion::RANGES, ProphetRequest::HotKeys).await {
+        match self.ask_for_part(has_prophet, ProphetRequest::HotKeys).await {
             Some(ProphetReply::HotKeys(keys)) => keys,
             _ => Vec::new(),
         }
     }
 
     /// The time of the last backup, or of its last point.
-    async fn time_of(&self, has_prophet: bool, version: ClusterVersion, request: ProphetRequest) -> Option<u64> {
-        match self.ask_for_part(has_prophet, version, request).await {
+    async fn time_of(&self, has_prophet: bool, request: ProphetRequest) -> Option<u64> {
+        match self.ask_for_part(has_prophet, request).await {
             Some(ProphetReply::LastBackup(time)) => time,
             _ => None,
         }
     }
 
-    /// Prophet's part. In a cluster with older builds that is its own judgement by heartbeats, too.
-    async fn oversee(&self) -> Result<(Oversight, Option<Health>), String> {
+    /// Prophet's part.
+    async fn oversee(&self) -> Result<Oversight, String> {
         if self.router.store().is_none() {
             self.router.prophet().ask(ProphetRequest::Settings).await?;
             return Err("this node is not registered yet".into());
         }
-        let has_checkups = self.router.knows(ClusterVersion::REPORTS);
-        let request = if has_checkups { ProphetRequest::Oversight } else { ProphetRequest::Health };
-        match self.router.prophet().ask(request).await? {
-            ProphetReply::Oversight(oversight) => Ok((*oversight, None)),
-            ProphetReply::Health(health) => {
-                let status = self.router.status().await;
-                let settings = self.router.address_book().settings.clone().ok_or("no heartbeat was answered yet")?;
-                let (routes, stores, members) = (status.routes, status.stores, status.members);
-                let (silent_members, repairs, blocked) = (Vec::new(), Some(0), None);
-                Ok((Oversight { routes, stores, members, silent_members, settings, repairs, blocked }, Some(health)))
-            }
+        match self.router.prophet().ask(ProphetRequest::Oversight).await? {
+            ProphetReply::Oversight(oversight) => Ok(*oversight),
             _ => Err("its reply has an unexpected type".into()),
         }
     }
@@ -336,12 +296,11 @@ impl<E: Env> HealthChecker<E> {
     }
 
     async fn call_stores(&self, stores: Vec<StoreInfo>) -> Vec<(StoreInfo, Answer)> {
-        let request = if self.router.knows(ClusterVersion::REPORTS) { Request::Checkup } else { Request::LastVersion };
         // A node that came back with an empty folder is a new store at the old address.
         let last: BTreeMap<String, StoreId> =
             stores.iter().map(|info| (info.client_address.clone(), info.id)).collect();
         let answers = stores.into_iter().map(async |info| {
-            let call = self.router.call_while_responsive(&info.client_address, request.clone(), self.peer_patience());
+            let call = self.router.call_while_responsive(&info.client_address, Request::Checkup, self.peer_patience());
             let answer = match call.await {
                 Ok(Response::Checkup(checkup)) => Answer::Checkup(checkup),
                 Ok(_) if last[&info.client_address] == info.id => Answer::Present,

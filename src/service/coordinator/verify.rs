@@ -12,7 +12,7 @@ use crate::{
     buggify::buggify,
     env::{Channel, Env},
     router::Router,
-    types::{ClusterVersion, Shard, ShardId, StoreId},
+    types::{Shard, ShardId, StoreId},
     wire::{DiskReply, DiskReport, DiskRequest, Leaderless, ReplicaHashes, Request, Response, StoreInfo},
 };
 
@@ -56,9 +56,6 @@ impl<E: Env> Verifier<E> {
 
     /// The rows that the stores which answer have kept of former replicas.
     pub async fn remnants(&self) -> Vec<(StoreInfo, Vec<Leaderless>)> {
-        if !self.router.knows(ClusterVersion::REMNANTS) {
-            return Vec::new();
-        }
         let answers = self.ask(DiskRequest::Remnants).await.into_iter();
         let kept = answers.filter_map(|(store, reply)| match reply? {
             DiskReply::Remnants(remnants) => Some((store, remnants)),
@@ -78,7 +75,7 @@ impl<E: Env> Verifier<E> {
 
     async fn call_stores(&self, request: Request) -> Vec<(StoreInfo, Option<Response>)> {
         let mut stores: Vec<StoreInfo> = self.router.address_book().stores.values().cloned().collect();
-        stores.retain(|info| !info.state.is_gone() && self.router.knows(ClusterVersion::REPAIRS));
+        stores.retain(|info| !info.state.is_gone());
         // A node that came back with an empty folder is a new store at the old address.
         let last: BTreeMap<_, _> = stores.into_iter().map(|info| (info.client_address.clone(), info)).collect();
         let answers = last.into_values().map(async |info| {

@@ -4,14 +4,14 @@ use std::{
     collections::BTreeSet,
     sync::{
         Arc, Mutex,
-        atomic::{AtomicU16, AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
 
 use crate::{
     config::Limits,
-    types::{CallId, ClusterId, ClusterVersion, Incarnation, NodeToken, StoreId},
+    types::{CallId, ClusterId, Incarnation, NodeToken, StoreId},
     wire::Body,
 };
 
@@ -63,8 +63,8 @@ pub struct SharedIdentity {
     durable: Vec<Arc<AtomicU64>>,
     /// While the folder has `end` batches, envelopes announce `start`.
     hidden: Arc<Mutex<std::ops::Range<u64>>>,
-    /// The number of the cluster's version, as far as this node knows it.
-    version: Arc<AtomicU16>,
+    /// Whether this node's hello is one that builds below [`crate::types::ClusterVersion::OLDEST`] refuse.
+    shuts_out_old_builds: Arc<AtomicBool>,
 }
 
 impl SharedIdentity {
@@ -75,7 +75,7 @@ impl SharedIdentity {
 
     /// As [`Self::new`]. `durable` has the number of the last durable batch in each file of the data folder.
     pub fn with_durable(identity: Identity, durable: Vec<Arc<AtomicU64>>) -> Self {
-        Self { identity: Arc::new(Mutex::new(identity)), durable, hidden: Arc::default(), version: Arc::default() }
+        Self { identity: Arc::new(Mutex::new(identity)), durable, ..Self::default() }
     }
 
     /// The present identity.
@@ -103,14 +103,14 @@ impl SharedIdentity {
         *hidden = start..before + 1;
     }
 
-    /// The version of the cluster, which decides the form in which the network sends causes.
-    pub(crate) fn version(&self) -> ClusterVersion {
-        ClusterVersion(self.version.load(Ordering::Relaxed)).max(ClusterVersion::FIRST)
+    /// Whether a node of the cluster may still run a build that must not hear this one.
+    pub(crate) fn shuts_out_old_builds(&self) -> bool {
+        self.shuts_out_old_builds.load(Ordering::Relaxed)
     }
 
-    /// The cluster has at least this version.
-    pub(crate) fn learn_version(&self, version: ClusterVersion) {
-        self.version.fetch_max(version.0, Ordering::Relaxed);
+    /// Sets [`Self::shuts_out_old_builds`].
+    pub fn shut_out_old_builds(&self, shuts_out: bool) {
+        self.shuts_out_old_builds.store(shuts_out, Ordering::Relaxed);
     }
 
     /// Sets the cluster, once.

@@ -88,7 +88,7 @@ impl<E: Env> Host for NodeHost<E> {
     }
 
     fn demand_version(&self) -> Result<(), Error> {
-        self.router.demand_version(ClusterVersion::ETCD).map_err(layer_error)
+        self.router.demand_registered().map(drop).map_err(layer_error)
     }
 
     fn knows(&self, version: ClusterVersion) -> bool {

@@ -16,7 +16,7 @@ use crate::{
     env::Env,
     front::{FirstUsers, Front},
     mutex::lock,
-    types::{ClusterVersion, User},
+    types::User,
 };
 
 /// The client of a connection.
@@ -64,7 +64,7 @@ impl<E: Env> Client<E> {
 
     /// Nodes hear of the first users within seconds. Until then one would give their logins the keyspace `default`.
     async fn learn_first_users(&self, has_password: bool) -> Result<(), Status> {
-        if self.front.lacks(ClusterVersion::USERS) || !has_password && self.is_name_checked.load(Relaxed) {
+        if !has_password && self.is_name_checked.load(Relaxed) {
             return Ok(());
         }
         match self.front.learn_first_users().await {

@@ -10,7 +10,7 @@ use crate::{
     coordinator::cut::CutRevisions,
     env::{Env, within},
     error::{Cause, Error},
-    types::{ClusterVersion, KeyRange, Order, Role, User},
+    types::{KeyRange, Order, Role, User},
     wire::{ChangedKeys, CutId, Exported, HeldView, ProphetRequest, RangeOp},
 };
 
@@ -119,7 +119,7 @@ impl<E: Env> Exporter<E> {
 
     /// Notes that a backup has just been completed.
     pub async fn note_backup(&self) -> Result<(), Error> {
-        self.router.demand_version(ClusterVersion::LAST_BACKUP)?;
+        self.router.demand_registered()?;
         self.audit(&"note a complete backup");
         let time = self.env.unix_time().as_secs();
         self.router.command_prophet(ProphetRequest::NoteBackup(time)).await?;
@@ -131,7 +131,7 @@ impl<E: Env> Exporter<E> {
     /// Notes that a continuous backup can restore the moment of `age` ago. The audit log would get a line every five
     /// seconds, so it has only the cuts.
     pub async fn note_point(&self, age: Duration) -> Result<(), Error> {
-        self.router.demand_version(ClusterVersion::POINTS)?;
+        self.router.demand_registered()?;
         let too_old = || Error::new(Cause::Invalid, "age-ms: the point would be of a time before 1970");
         let time = self.env.unix_time().checked_sub(age).ok_or_else(too_old)?.as_secs();
         self.router.command_prophet(ProphetRequest::NotePoint(time)).await?;

@@ -15,14 +15,14 @@ use crate::{
     error::{Cause, Error},
     etcd_layer::rows::{RESERVATION, RESERVED},
     planted,
-    types::{ClusterVersion, KeyRange},
+    types::KeyRange,
     wire::{Change, Ttl},
 };
 
 impl<E: Env> Front<E> {
     /// Reserves the range, unless clients have keys in it.
     pub(crate) async fn reserve_range(&self) -> Result<(), Error> {
-        self.router.demand_version(ClusterVersion::ETCD)?;
+        self.router.demand_registered()?;
         if self.router.is_known_reserved() {
             return Ok(());
         }

@@ -14,7 +14,6 @@ use crate::{
     etcd_layer::{fence_appliers, rows::is_reserved_key},
     txn::Length,
     txn::Locks,
-    types::ClusterVersion,
     wire::{Change, KEYS_MAX, KeyUse, Program, Ran, Seen, Step, StepResult, Test, When, Write, WriteId, encoded_bytes},
 };
 
@@ -122,7 +121,7 @@ impl<E: Env> Front<E> {
     }
 
     /// Makes the edit of `write` if its key still has the `version` that it had at `revision`, and gives whether it
-    /// has. The next leader knows the outcome if the answer is lost. It needs [`ClusterVersion::SESSIONS`].
+    /// has. The next leader knows the outcome if the answer is lost.
     pub(crate) async fn swap(
         &self,
         version: Option<u64>,
@@ -148,7 +147,7 @@ impl<E: Env> Front<E> {
             return Err(Error::invalid(format!("a transaction has {} keys; {KEYS_MAX} are valid", keys.len())));
         }
         keys.try_for_each(|(key, _)| Program::check_key(key, self.limits.key_bytes_max)).map_err(Error::invalid)?;
-        self.router.demand_version(ClusterVersion::TRANSACTIONS)?;
+        self.router.demand_registered()?;
         self.router.demand_store()
     }
 }

@@ -26,37 +26,22 @@ impl<E: Env> Admin<E> {
         Ok(self.router.users().await?.unwrap_or_default())
     }
 
-    /// Puts or removes the user `name`. Gives the nodes, each with whether it knows that by now; none in a cluster with
-    /// older builds, where only this node is waited for.
+    /// Puts or removes the user `name`. Gives the nodes, each with whether it knows that by now.
     pub async fn change_user(&self, name: String, user: Option<User>) -> Result<Vec<NodeKnowledge>, Error> {
         let deadline = self.env.now() + self.limits.request_deadline;
         if let Some(user) = &user {
-            // An older build would take that right for a prefix of keys.
-            if user.may_back_up {
-                self.router.demand_version(ClusterVersion::USER_EDITS)?;
-            }
             self.check_keyspace(user).await?;
         }
         self.audit(&format!("{} the user {name}", if user.is_some() { "put" } else { "remove" }));
-        let request = user.clone().map_or_else(|| ProphetRequest::RemoveUser(name.clone()), ProphetRequest::PutUser);
+        let request = user.map_or(ProphetRequest::RemoveUser(name), ProphetRequest::PutUser);
         self.router.command_prophet(request).await?;
-        if self.router.knows(ClusterVersion::USER_EDITS) {
-            return Ok(self.spread_users(deadline).await);
-        }
-        self.access.stale.notify_one();
-        let known = async {
-            while !self.access.knows(&name, user.as_ref()) {
-                self.env.sleep(POLL).await;
-            }
-        };
-        within(&self.env, self.limits.request_deadline, known).await;
-        Ok(Vec::new())
+        Ok(self.spread_users(deadline).await)
     }
 
     /// Changes a part of the user `name`, and gives the nodes as [`Self::change_user`] does.
     pub async fn edit_user(&self, name: String, edit: UserEdit) -> Result<Vec<NodeKnowledge>, Error> {
         let deadline = self.env.now() + self.limits.request_deadline;
-        self.router.demand_version(ClusterVersion::USER_EDITS)?;
+        self.router.demand_registered()?;
         let action = match edit {
             UserEdit::Rotate { .. } => "rotate the token of",
             UserEdit::Grant(_) => "grant rights to",
@@ -117,9 +102,6 @@ impl<E: Env> Admin<E> {
             return self.router.demand_version(ClusterVersion::SAFE_DEFAULTS);
         }
         if user.keyspace.is_some() {
-            return self.router.demand_version(ClusterVersion::SHARED_KEYSPACES);
-        }
-        if !self.router.knows(ClusterVersion::SHARED_KEYSPACES) {
             return Ok(());
         }
         let name = &user.name;

@@ -81,8 +81,8 @@ impl<E: Env> Viewer<E> {
         self.0.router.explain(shard).await
     }
 
-    /// The result that giving up these nodes would have; `None` in a cluster with older builds.
-    pub async fn preview_recovery(&self, lost: &[String]) -> Result<Option<Preview>, Error> {
+    /// The result that giving up these nodes would have.
+    pub async fn preview_recovery(&self, lost: &[String]) -> Result<Preview, Error> {
         self.0.recovery.preview(lost).await
     }
 

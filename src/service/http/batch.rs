@@ -37,7 +37,6 @@ use crate::{
     front::Front,
     planted,
     probe::probe,
-    types::ClusterVersion,
     wire::{Answer, Found, Judged, Op, ReadDetail},
 };
 
@@ -58,7 +57,7 @@ type Chunk = (Bytes, bool);
 
 pub(super) async fn batch<E: Env>(front: Front<E>, head: &Parts, body: Body) -> Result<Response, ApiError> {
     let body = read_body(&front, body).await?;
-    let detail = if front.knows(ClusterVersion::TTLS) { ReadDetail::Ttl } else { ReadDetail::Version };
+    let detail = ReadDetail::Ttl;
     let (limits, caller, unix_time) = (&front.limits, front.caller(), front.env.unix_time());
     let parts = Reader { body: &body.bytes, limits, caller, unix_time, detail }.parts()?;
     let mut line_memory = Share::default();

@@ -180,7 +180,7 @@ async fn changes<E: Env>(front: &Viewer<E>, sent: &mut Sent) -> String {
     let sizes: BTreeMap<_, _> = diagnosis.sizes().map(|(shard, size)| (shard.0, size)).collect();
     add(&mut text, sent, "sizes", &sizes);
     let rounded = |(shard, rate): (ShardId, f64)| (shard.0, (rate * 10.0).round() / 10.0);
-    add(&mut text, sent, "loads", &loads.map(|loads| loads.into_iter().map(rounded).collect::<BTreeMap<_, _>>()));
+    add(&mut text, sent, "loads", &loads.into_iter().map(rounded).collect::<BTreeMap<_, _>>());
     add(&mut text, sent, "status", &Status::new(&diagnosis, None).expect("no node is named"));
     if let Ok(operators) = operators {
         add(&mut text, sent, "operators", &operators);

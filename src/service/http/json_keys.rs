@@ -22,7 +22,6 @@ use crate::{
     config::Limits,
     env::Env,
     front::Front,
-    types::ClusterVersion,
     wire::{self, Edit, Op, Read, ReadDetail, Ttl},
 };
 
@@ -60,15 +59,12 @@ async fn write<E: Env>(
 
 pub(super) async fn get<E: Env>(front: &Front<E>, head: &Parts) -> Result<Response, ApiError> {
     let conditions = Conditions::of_read(&head.headers)?;
-    let needs_version = !conditions.are_none() || front.knows(ClusterVersion::CONDITIONS);
     let name = parse::get(&head.uri, &front.limits)?;
-    let detail = if needs_version { ReadDetail::Version } else { ReadDetail::Value };
     let _in_flight = front.admit("get").map_err(|full| ApiError::of(&name, full))?;
-    let (version, value) = match front.read(Read { key: name.clone().into(), detail }).await {
+    let (version, value) = match front.read(Read { key: name.clone().into(), detail: ReadDetail::Version }).await {
         Ok(found) => found.map(|found| (found.version, found.value)).unzip(),
         failed => return Ok(answer_data(&name, failed, true)),
     };
-    let version = version.filter(|_| needs_version);
     let mut answer = match conditions.instead(version) {
         Some(status) => withheld(&name, status, version),
         None => found(front, &name, value).map_err(|full| ApiError::of(&name, full))?,

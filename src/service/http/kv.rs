@@ -22,7 +22,6 @@ use crate::{
     env::Env,
     front::Front,
     probe::probe_each,
-    types::ClusterVersion,
     wire::{Edit, Found, Read, ReadDetail, Ttl},
 };
 
@@ -127,13 +126,13 @@ async fn get<E: Env>(
 ) -> Result<Response, ApiError> {
     let conditions = Conditions::of_read(headers)?;
     check_key_bytes(name, key.len(), &front.limits)?;
-    let detail = if front.knows(ClusterVersion::TTLS) { ReadDetail::Ttl } else { ReadDetail::Version };
+    let detail = ReadDetail::Ttl;
     let _in_flight = front.admit("get").map_err(|full| ApiError::of(name, full))?;
     let found = match front.read(Read { key, detail }).await {
         Ok(found) => found,
         failed => return Ok(answer_data(name, failed, false)),
     };
-    // Its `found` tells it from a path that an older build does not know.
+    // Its `found` tells it from a path that does not exist.
     let Some(Found { version, millis_left, value }) = found else {
         return Ok(get_error(&ApiError::new(StatusCode::NOT_FOUND, name, "the key is missing")));
     };

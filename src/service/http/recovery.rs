@@ -51,15 +51,13 @@ impl From<Preview> for Recovery {
     }
 }
 
-/// A cluster with older builds answers 404, as their nodes do.
 pub(super) async fn preview<E: Env>(front: Viewer<E>, uri: Uri) -> Response {
     let lost = match lost(&uri) {
         Ok(lost) => lost,
         Err(error) => return plain_error(&error),
     };
     match front.preview_recovery(&lost).await {
-        Ok(Some(preview)) => json(StatusCode::OK, &Recovery::from(preview)),
-        Ok(None) => plain_error(&ApiError::needs_version("some nodes run a build without /recovery")),
+        Ok(preview) => json(StatusCode::OK, &Recovery::from(preview)),
         Err(failure) => refused(&failure),
     }
 }

@@ -36,7 +36,7 @@ impl<E: Env> Streamed<E> {
     /// Writes the answer until the watch ends or the client is gone.
     async fn run(mut self, env: E, mut stream: E::Stream) {
         if let Err(error) = self.write_all(&env, &mut stream).await {
-            log::debug!(target: "matrixkv::http::serve::stream", %error, "a watch ended early");
+            log::debug!(%error, "a watch ended early");
             if error.kind() == io::ErrorKind::TimedOut {
                 self.watcher.count_stall();
             }

@@ -23,8 +23,8 @@ pub(super) async fn show<E: Env>(front: Viewer<E>) -> Response {
 pub(super) async fn collect<E: Env>(front: &Viewer<E>) -> Timeline {
     let telemetry = &front.metrics.telemetry;
     let answers = front.checker().copy_telemetry(telemetry, usize::MAX).await;
-    let mut missing_nodes = front.checker().nodes_without_telemetry();
-    missing_nodes.extend(answers.into_iter().filter(|(_, has_answered)| !has_answered).map(|(info, _)| info.name));
+    let missing_nodes =
+        answers.into_iter().filter(|(_, has_answered)| !has_answered).map(|(info, _)| info.name).collect();
     let mut events = telemetry.events();
     // Commands have keys and the names of users.
     if front.again().caller().demand(Role::Admin).is_err() {

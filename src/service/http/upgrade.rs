@@ -12,24 +12,21 @@ use crate::{
     env::Env,
     error::{Cause, Error},
     front::{Admin, Viewer},
-    wire::StoreInfo,
+    router::ClusterStatus,
+    wire::{StoreInfo, StoreState},
 };
 
 pub(super) async fn show<E: Env>(front: Viewer<E>) -> Response {
-    answer(versions(&front).await)
+    answer(versions(&front, &front.cluster_status().await))
 }
 
 pub(super) async fn finish<E: Env>(front: Admin<E>, body: Body) -> Response {
     let finished = async {
         let UpgradeCommand::Finish {} = read(&front, body).await?;
-        let mut upgrade = versions(&front).await?;
+        let status = front.cluster_status().await;
+        let mut upgrade = versions(&front, &status)?;
         // The end of the holds would make the upgrade final at the restart of that node, without anyone asking.
-        let older = upgrade.nodes.iter().filter(|node| node.build < upgrade.newest_version);
-        let older: Vec<_> = older.map(|node| node.name.as_str()).collect();
-        if !older.is_empty() {
-            let why = format!("an older build runs on {}: upgrade or remove these nodes first", older.join(", "));
-            return Err(ApiError::bad("", why));
-        }
+        demand_newest_builds(&status.stores, upgrade.newest_version)?;
         if upgrade.cluster_version < upgrade.newest_version {
             front.finish_upgrade();
             upgrade.finishing = true;
@@ -43,8 +40,25 @@ fn answer(upgrade: Result<Upgrade, ApiError>) -> Response {
     upgrade.map_or_else(|error| plain_error(&error), |upgrade| json(StatusCode::OK, &upgrade))
 }
 
-async fn versions<E: Env>(front: &Viewer<E>) -> Result<Upgrade, ApiError> {
-    let status = front.cluster_status().await;
+/// Refuses to finish an upgrade while a store in use has a build below `newest`. A new leader of Prophet has only the
+/// stored row of a node until its next heartbeat, and that row may be from before the node's upgrade.
+fn demand_newest_builds(stores: &[StoreInfo], newest: u16) -> Result<(), ApiError> {
+    let older = stores.iter().filter(|store| !store.state.is_gone() && store.true_build().0 < newest);
+    let (certain, unheard): (Vec<_>, Vec<_>) =
+        older.partition(|store| store.heard_ms_ago.is_some() || store.state == StoreState::Down);
+    let names = |stores: &[&StoreInfo]| Vec::from_iter(stores.iter().map(|store| store.name.as_str())).join(", ");
+    if !certain.is_empty() {
+        let why = format!("an older build runs on {}: upgrade or remove these nodes first", names(&certain));
+        return Err(ApiError::bad("", why));
+    }
+    if !unheard.is_empty() {
+        let why = format!("Prophet's leader has not heard from {} yet, where an older build ran last", names(&unheard));
+        return Err(Error::new(Cause::Unavailable, why).into());
+    }
+    Ok(())
+}
+
+fn versions<E: Env>(front: &Viewer<E>, status: &ClusterStatus) -> Result<Upgrade, ApiError> {
     let Some(version) = front.cluster_version().filter(|_| status.fresh) else {
         return Err(Error::new(Cause::NoProphet, "Prophet does not answer; see `matrixkv ctl status`").into());
     };
@@ -61,4 +75,24 @@ async fn versions<E: Env>(front: &Viewer<E>) -> Result<Upgrade, ApiError> {
     let is_asked = front.status.upgrade.is_finishing() || status.stores.iter().any(asks);
     let finishing = is_asked && version.0 < newest_version;
     Ok(Upgrade { cluster_version: version.0, newest_version, finishing, nodes, error: String::new() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::ClusterVersion;
+
+    #[test]
+    fn an_older_build_is_refused_for_good_only_if_this_leader_knows_of_it() {
+        let status = |build, heard_ms_ago, state| {
+            let stores = [StoreInfo { build, heard_ms_ago, state, ..StoreInfo::default() }];
+            demand_newest_builds(&stores, ClusterVersion::BUILD.0)
+                .map_err(|error| plain_error(&error).status().as_u16())
+        };
+        assert_eq!(status(ClusterVersion::OLDEST, None, StoreState::Up), Err(503));
+        assert_eq!(status(ClusterVersion::OLDEST, Some(5), StoreState::Up), Err(400));
+        assert_eq!(status(ClusterVersion::OLDEST, None, StoreState::Down), Err(400));
+        assert_eq!(status(ClusterVersion::OLDEST, None, StoreState::Removed), Ok(()));
+        assert_eq!(status(ClusterVersion::BUILD, None, StoreState::Up), Ok(()));
+    }
 }

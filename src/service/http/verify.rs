@@ -8,27 +8,23 @@ use crate::{
     env::Env,
     error::{Cause, Error},
     front::{Admin, Front, Viewer},
-    types::{ClusterVersion, ShardId},
+    types::ShardId,
     wire::{DiskReport, Fate, StoreInfo},
 };
 
 pub(super) async fn progress<E: Env>(front: Viewer<E>) -> Result<Response, ApiError> {
-    demand_version(&front)?;
+    demand_registered(&front)?;
     Ok(answer(&front, front.disk_reports().await).await)
 }
 
 pub(super) async fn begin<E: Env>(front: Admin<E>, body: Body) -> Result<Response, ApiError> {
     let Verify { delete_lost } = read(&front, body).await?;
-    demand_version(&front)?;
+    demand_registered(&front)?;
     Ok(answer(&front, front.verify(delete_lost).await).await)
 }
 
-fn demand_version<E: Env>(front: &Front<E>) -> Result<(), ApiError> {
-    if front.lacks(ClusterVersion::REPAIRS) {
-        let why = "some nodes run a build without /verify, or hold the upgrade open";
-        return Err(ApiError::needs_version(why));
-    }
-    if !front.knows(ClusterVersion::REPAIRS) {
+fn demand_registered<E: Env>(front: &Front<E>) -> Result<(), ApiError> {
+    if front.cluster_version().is_none() {
         return Err(Error::new(Cause::Starting, "this node has not heard of Prophet yet").into());
     }
     Ok(())

@@ -432,17 +432,4 @@ mod tests {
         let commands = telemetry.events().into_iter().filter(|event| event.kind == EventKind::Command);
         assert_eq!(commands.map(|event| event.text).collect::<Vec<_>>(), ["recover", "give up", "give up", "recover"]);
     }
-
-    #[test]
-    fn an_older_build_gets_only_the_kinds_that_it_knows() {
-        let (new, old) = (node(1, at(0)), node(2, at(0)));
-        for kind in [EventKind::Outage, EventKind::Split, EventKind::Merge] {
-            new.event(at(1), kind, kind.name().into());
-        }
-        let mut page = new.page(at(1), StoreId(1), &TelemetryCursor::new());
-        page.use_old_kinds();
-        old.merge(at(1), page);
-        let events = old.events();
-        assert!(events.len() == 5 && events.iter().all(|event| event.kind <= EventKind::Command));
-    }
 }

@@ -15,6 +15,7 @@ use crate::{
     engine::{Engine, EngineError},
     env::{Env, Restricted, SharedIdentity},
     metrics::Metrics,
+    migrate,
     mutex::lock,
     router::{AddressBook, Router},
     status::NodeStatus,
@@ -49,6 +50,11 @@ impl<E: Env> Context<E> {
 
     pub fn admission(&self) -> MutexGuard<'_, Admission> {
         lock(&self.admission)
+    }
+
+    /// Shuts older builds out while a store of the address book may run one.
+    pub fn update_hello(&self) {
+        self.identity.shut_out_old_builds(migrate::must_shut_out_old_builds(self.address_book().stores.values()));
     }
 
     /// Makes the address book durable with admission's present memory, if either has changed.

@@ -30,7 +30,7 @@ use crate::{
     config::Config,
     engine::{BadRead, EngineError},
     env::ReadFault,
-    types::ClusterVersion,
+    types::{ClusterVersion, OldCluster},
     wire::ProphetRefusal,
 };
 
@@ -106,6 +106,12 @@ impl From<EngineError> for NodeError {
             ),
             EngineError::Disk(_) | EngineError::Damaged(_) | EngineError::Cold(_) => NodeError::Disk(error.to_string()),
         }
+    }
+}
+
+impl From<OldCluster> for NodeError {
+    fn from(old: OldCluster) -> Self {
+        NodeError::Start(old.to_string())
     }
 }
 

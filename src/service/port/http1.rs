@@ -167,7 +167,7 @@ impl Server {
             }
         };
         if let Err(error) = &ended {
-            log::debug!(target: "matrixkv::http::serve", %error, "an HTTP connection ended early");
+            log::debug!(%error, "an HTTP connection ended early");
         }
         let must_refuse_head = metered.is_full && !metered.prefers_close;
         drop(metered);

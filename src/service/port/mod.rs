@@ -124,15 +124,12 @@ impl<E: Env> Port<E> {
             }
             let _closed = status.close_port();
             metrics.redis(RedisEvent::PortClosed);
-            log::warn!(
-                target: "matrixkv::redis::port",
-                "no shard answers this node, so its Redis port is closed until one does; see `ctl status`"
-            );
+            log::warn!("no shard answers this node, so its Redis port is closed until one does; see `ctl status`");
             listener = match select(pin!(stop.raised()), pin!(reopen(&env, protocol, &address, status))).await {
                 Either::Left(_) => break,
                 Either::Right((listener, _)) => listener,
             };
-            log::info!(target: "matrixkv::redis::port", "the Redis port is open again");
+            log::info!("the Redis port is open again");
         }
         let drained = async {
             while !places.are_free() {
@@ -150,7 +147,7 @@ async fn reopen<E: Env>(env: &E, protocol: Protocol, address: &str, status: &Nod
         match protocol.listen(env, address).await {
             Ok(listener) => return listener,
             Err(error) => {
-                log::error!(target: "matrixkv::redis::port", %error, "the Redis port cannot be opened again; free its address");
+                log::error!(%error, "the Redis port cannot be opened again; free its address");
             }
         }
         env.sleep(BIND_PAUSE).await;

@@ -72,7 +72,7 @@ impl Places {
             counts.of_client.insert(from.to_owned(), of_client + 1);
             return Some((Counted(open.clone(), Some(from.to_owned())), None));
         }
-        log::warn!(target: "matrixkv::front::accept", from, of_client, all = counts.all, "too many connections; this one gets no data");
+        log::warn!(from, of_client, all = counts.all, "too many connections; this one gets no data");
         // Otherwise pools that connect before they have a request would keep all spare places.
         if counts.evictions.len() >= spare_max / 2 {
             counts.evictions.pop_front();

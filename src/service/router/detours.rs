@@ -128,7 +128,8 @@ impl<E: Env> Detours<E> {
 
     /// `address` has not answered in time.
     pub fn begin_search(&self, address: &str) {
-        let may_forward = self.address_book().version >= ClusterVersion::REPORTS;
+        // No node forwards for one that is not registered.
+        let may_forward = self.address_book().version >= ClusterVersion::OLDEST;
         if !may_forward || self.0.rpc.is_own(address) {
             return;
         }

@@ -286,6 +286,7 @@ impl<E: Env> Router<E> {
 
     /// Whether all nodes know what this version has added.
     pub fn knows(&self, version: ClusterVersion) -> bool {
+        planted!(UseVersionEarly, return true);
         lock(&self.address_book).version >= version
     }
 
@@ -300,16 +301,17 @@ impl<E: Env> Router<E> {
         self.known_version().is_some_and(|known| known < version)
     }
 
+    /// The version of the cluster. It refuses a request that reaches this node before Prophet has registered it.
+    pub(crate) fn demand_registered(&self) -> Result<ClusterVersion, Error> {
+        self.known_version().ok_or_else(|| Error::new(Cause::Starting, NOT_REGISTERED))
+    }
+
     /// Refuses a request that needs a later version of the cluster.
     pub(crate) fn demand_version(&self, version: ClusterVersion) -> Result<(), Error> {
-        // The caller may have chosen a form for old clusters, such as an export without TTLs or an MSET key by key.
-        let Some(known) = self.known_version() else {
-            return Err(Error::new(Cause::Starting, NOT_REGISTERED));
-        };
-        if known >= version {
+        let known = self.demand_registered()?;
+        if self.knows(version) {
             return Ok(());
         }
-        planted!(UseVersionEarly, return Ok(()));
         let why = format!("this request needs {version}, and the cluster has {}", known.0);
         let why = format!("{why}; it rises when all nodes run a newer build, and none holds the upgrade open");
         Err(Error::new(Cause::NeedsVersion { needed: version }, why))
@@ -622,8 +624,7 @@ impl<E: Env> Router<E> {
     fn own_voter(&self, state: &State, route: &ShardRoute, op: &Op, now: Instant) -> Option<Peer> {
         let peer = route.shard.peer_on(state.store).filter(|peer| peer.role == PeerRole::Voter).copied();
         let is_behind = || state.followers_behind.get(&route.shard.id).is_some_and(|until| *until > now);
-        let can_answer = |since| self.knows(since) && !is_behind() && !self.is_stalled(now);
-        peer.filter(|_| op.followers_answer_since().is_some_and(can_answer))
+        peer.filter(|_| op.may_follower_answer() && !is_behind() && !self.is_stalled(now))
     }
 
     /// The route, replica and address to try. That is the replica on this node if it can answer, then the leader if it

@@ -11,7 +11,7 @@ use crate::{
     env::{Channel, Env},
     metrics::Samples,
     mutex::lock,
-    types::{ClusterVersion, Instant, StoreId},
+    types::{Instant, StoreId},
     wire::{Request, Response, StoreState},
 };
 
@@ -57,14 +57,14 @@ impl<E: Env> Router<E> {
 
     /// This node's answer to a ping of its store.
     pub(crate) fn answer_ping(&self) -> Response {
-        let is_stalled = self.is_stalled(self.env.now()) && self.knows(ClusterVersion::STALLS);
+        let is_stalled = self.is_stalled(self.env.now()) && self.known_version().is_some();
         if is_stalled { Response::Stalled } else { Response::Pong }
     }
 
     /// Pings `store`, unless that is under way or has just been done.
     fn begin_ping(&self, store: StoreId) {
         let address = self.address_book().stores.get(&store).map(|info| info.client_address.clone());
-        let is_possible = |address: &String| self.knows(ClusterVersion::REPORTS) && !self.rpc.is_own(address);
+        let is_possible = |address: &String| !self.rpc.is_own(address);
         let (Some(address), began) = (address.filter(is_possible), self.env.now()) else { return };
         {
             let mut state = lock(&self.state);

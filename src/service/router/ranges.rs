@@ -34,7 +34,7 @@ struct Progress {
 impl<E: Env> Router<E> {
     /// Deletes the keys of `ranges`, with one command for each shard. Each command has the deadline of a request.
     pub(crate) async fn delete_ranges(&self, ranges: &[KeyRange]) -> Result<(), Error> {
-        self.demand_version(ClusterVersion::RANGES)?;
+        self.demand_registered()?;
         let pieces: Vec<_> = ranges.iter().flat_map(|range| lock(&self.state).cache.cut(range)).collect();
         let progress = Progress::default();
         // After a failure no command begins, but those under way end: their outcomes decide between 503 and 504.
@@ -98,7 +98,7 @@ impl<E: Env> Router<E> {
 
     /// Merges the shard that begins at `key` into the one before it.
     pub(crate) async fn merge(&self, key: Bytes) -> Result<(), Error> {
-        self.demand_version(ClusterVersion::RANGES)?;
+        self.demand_registered()?;
         // Prophet hears of a split or a deletion one heartbeat later. Half of the deadline is enough to wait for that.
         let deadline = self.env.now() + self.deadline / 2;
         let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);

@@ -9,7 +9,7 @@ use crate::{
     env::Env,
     error::Error,
     mutex::lock,
-    types::{ClusterVersion, KeyRange},
+    types::KeyRange,
     wire::{Edit, Op, When, Write},
 };
 
@@ -65,7 +65,7 @@ impl<E: Env> Router<E> {
         // A get would be refused where `limits.key-bytes-max` is shorter than this key.
         let first = self.rows(KeyRange::of_key(RESERVED), 1, 1).await?.rows;
         let mut is_reserved = first.first().is_some_and(|(_, value)| value == RESERVATION);
-        if first.is_empty() && self.knows(ClusterVersion::ETCD) {
+        if first.is_empty() {
             let next = self.rows(rows::keyspaces(), 1, 1).await?.rows;
             is_reserved = next.first().is_some_and(|(key, value)| rows::is_of_keyspace(key, value));
             if is_reserved || self.is_known_reserved() {

@@ -16,7 +16,7 @@ use crate::{
     error::{Cause, Error},
     mutex::lock,
     probe::probe,
-    types::{ClusterVersion, Instant, PeerRole, ShardRoute, StoreId},
+    types::{Instant, PeerRole, ShardRoute, StoreId},
     wire::{Forwarded, Op, Request, Response},
 };
 
@@ -84,13 +84,10 @@ impl State {
 
 impl<E: Env> Router<E> {
     /// The part of `left` that remains for `op` after a ping; `None` if `store` is stalled, or does not answer at
-    /// `address` before another one leads. A cluster of an older version knows no ping.
+    /// `address` before another one leads.
     pub(super) async fn ping(&self, op: &Op, store: StoreId, address: &str, left: Duration) -> Option<Duration> {
         if self.rpc.is_own(address) {
             return (!self.is_stalled(self.env.now())).then_some(left);
-        }
-        if !self.knows(ClusterVersion::REPORTS) {
-            return Some(left);
         }
         let until = self.env.now() + left;
         let patience = self.rpc.patience(self.read_timeout(left / 2)).min(left / 2);

@@ -3,14 +3,12 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use bytes::Bytes;
-
 use super::{Router, State};
 use crate::{
     env::Env,
     mutex::lock,
-    types::{ClusterVersion, Instant, KeyRange, ShardId, ShardRoute, StoreId},
-    wire::{DataReply, DataRequest, Forwarded, Op, RangeOp, Response, TxnOp},
+    types::{Instant, KeyRange, ShardId, ShardRoute, StoreId},
+    wire::{DataReply, DataRequest, Forwarded, Op, RangeOp, Response},
 };
 
 /// A request that takes longer begins to look for another leader.
@@ -73,15 +71,11 @@ impl<E: Env> Router<E> {
 
     /// A read in the shard of `key` that waits for no lock, and that only a leader with a majority answers.
     pub(crate) fn read_for_leader(&self, key: &[u8]) -> Op {
-        if self.knows(ClusterVersion::RANGES) {
-            return RangeOp::List { range: KeyRange::of_key(key), rows_max: 0, bytes_max: 0 }.into();
-        }
-        Op::Txn(TxnOp::Look(vec![(Bytes::copy_from_slice(key), false)]).into())
+        RangeOp::List { range: KeyRange::of_key(key), rows_max: 0, bytes_max: 0 }.into()
     }
 
     /// Sends a read to another replica, which either leads or names its leader. Prophet would learn of it too late.
     async fn ask_for_leader(&self, key: &[u8], old: StoreId, turn: usize) -> Option<()> {
-        let is_possible = self.knows(ClusterVersion::TRANSACTIONS);
         let route = {
             let mut state = lock(&self.state);
             let route = state.cache.share_before(key)?.clone();
@@ -89,7 +83,7 @@ impl<E: Env> Router<E> {
             // A replica that was removed may not know it yet, and then hears of no leader either.
             let is_needed =
                 !state.has_replica_of(&route) || self.is_stalled(now) || self.seems_unresponsive(&state, old, now);
-            (is_possible && is_needed && state.searches.may_ask(route.shard.id, now)).then_some(route)?
+            (is_needed && state.searches.may_ask(route.shard.id, now)).then_some(route)?
         };
         let others: Vec<_> = route.shard.peers.iter().filter(|peer| peer.store != old).collect();
         let peer = others[turn.checked_rem(others.len())?];

@@ -71,7 +71,7 @@ impl Upgrade {
         let finishes = |store: &StoreInfo| store.finishes_upgrade == Some(state.build);
         if state.phase == Phase::Holding && stores.iter().any(|store| !store.state.is_gone() && finishes(store)) {
             probe!(Upgrades, "a node ends its hold of an upgrade");
-            log::info!(target: "matrixkv::router::upgrade", "an administrator finishes the upgrade: this node holds it no longer");
+            log::info!("an administrator finishes the upgrade: this node holds it no longer");
             state.phase = Phase::Open;
         }
     }

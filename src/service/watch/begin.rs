@@ -20,14 +20,14 @@ use crate::{
     error::{Cause, Error},
     probe::probe,
     router::{part_before, part_inside, reaches_reserved},
-    types::{ClusterVersion, KeyRange},
+    types::KeyRange,
     wire::Span,
 };
 
 impl<E: Env> Watches<E> {
     /// Begins a watch. Every write that is sent after this has returned becomes an event.
     pub async fn begin(self: &Arc<Self>, subscriber: Subscriber, start: Start, ids: Ids) -> Result<Watcher<E>, Error> {
-        self.router.demand_version(ClusterVersion::RANGES)?;
+        self.router.demand_registered()?;
         let caller = &subscriber.caller;
         let is_resumed = matches!(start, Start::Resume(..));
         let whole = start.range();
@@ -78,16 +78,13 @@ impl<E: Env> Watches<E> {
         Ok(Watcher::new(self.clone(), subscriber, subscription, cursor, place, ids))
     }
 
-    /// Makes this node the issuer of a cursor's tokens, and bounds their length, once all nodes read such tokens.
+    /// Makes this node the issuer of a cursor's tokens, and bounds their length.
     /// Returns whether the token has changed.
     pub(super) fn sign(&self, cursor: &mut Cursor, ids: Ids) -> bool {
-        let mut cluster = self.router.cluster().0;
-        if self.router.knows(ClusterVersion::SESSIONS) {
-            cluster = self.cluster_with_issuer();
-            if ids == Ids::Bounded && cursor.is_boundary.is_none() {
-                let router = self.router.clone();
-                cursor.is_boundary = Some(Box::new(move |key| router.routes().around(key).start == key));
-            }
+        let cluster = self.cluster_with_issuer();
+        if ids == Ids::Bounded && cursor.is_boundary.is_none() {
+            let router = self.router.clone();
+            cursor.is_boundary = Some(Box::new(move |key| router.routes().around(key).start == key));
         }
         std::mem::replace(&mut cursor.token.cluster, cluster) != cluster
     }

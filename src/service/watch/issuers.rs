@@ -20,7 +20,7 @@ use super::Watches;
 use crate::{
     env::Env,
     mutex::lock,
-    types::{ClusterId, ClusterVersion, Incarnation, NodeToken, StoreId},
+    types::{ClusterId, Incarnation, NodeToken, StoreId},
     wire::{Forwarded, Response},
 };
 
@@ -44,7 +44,7 @@ impl Issuer {
         Issuer((xxh3_64_with_seed(&incarnation.0.to_le_bytes(), node.0) | HAS_ISSUER) & !CLUSTER_BITS)
     }
 
-    /// The issuer in the `cluster` of a token; `None` if the token is from before [`ClusterVersion::SESSIONS`].
+    /// The issuer in the `cluster` of a token; `None` if the token names none.
     /// Refuses the token of another cluster than `own`.
     pub fn in_token(cluster: u64, own: ClusterId) -> Result<Option<Issuer>, String> {
         if cluster == own.0 {
@@ -89,7 +89,7 @@ impl Issuers {
 }
 
 impl<E: Env> Watches<E> {
-    /// The `cluster` of the tokens that this node issues. An older build would take it for another cluster's.
+    /// The `cluster` of the tokens that this node issues.
     pub(super) fn cluster_with_issuer(&self) -> u64 {
         let issuer = *lock(&self.issuers.0).own.last().expect("the folder lists this run");
         issuer.0 | (self.router.cluster().0 & CLUSTER_BITS)
@@ -108,9 +108,6 @@ impl<E: Env> Watches<E> {
     pub(super) async fn find_issuer(&self, issuer: Issuer) -> bool {
         if self.knows_issuer(issuer) {
             return true;
-        }
-        if !self.router.knows(ClusterVersion::SESSIONS) {
-            return false;
         }
         let mut silent: Vec<_> = {
             let address_book = self.router.address_book();

@@ -11,24 +11,35 @@ mod transcript;
 
 use std::{
     env, fs,
+    io::Read,
     path::{Path, PathBuf},
     process::Command,
 };
 
-use matrixkv::{etcd_layer::rows::Rows, http::rows::escape};
-use serde_json::json;
+use matrixkv::{
+    env::{
+        Channel, Identity,
+        link::{Hello, put_hello},
+    },
+    etcd_layer::rows::Rows,
+    http::rows::escape,
+    types::{Incarnation, NodeToken},
+};
 
 use self::session::{replay, runtime};
 use crate::{
     backup_history::history_in_cluster,
     etcd::{Client, everything},
-    keyspaces::{call, etcd_address, with_etcd},
+    keyspaces::with_etcd,
     machine::free_port,
-    support::{Folder, Node, PATIENCE, Plan, done, next_host, single, within},
+    support::{Folder, Line, Node, PATIENCE, Plan, ctl, done, next_host, single, within},
     watch_http::bearer,
 };
 
 const RELEASE: &str = "39e3a0cc";
+
+/// The releases 0.1.1 to 0.1.7 send this number in their hello, and refuse any other.
+const RELEASED_PROTOCOL: u32 = 0x100 | matrixkv::wire::VERSION as u32;
 
 fn file(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/releases").join(name)
@@ -151,16 +162,18 @@ fn take_turn(cluster: &str) -> fs::File {
     lock
 }
 
-/// Starts the three nodes in `killed.tar.gz` of the folder `data`, whose number is a part of their addresses. `more`
-/// gives further top-level keys for a host.
-fn start_killed_cluster(data: &str, folder: &Folder, more: impl Fn(&str) -> String) -> [Node; 3] {
-    unpack(&format!("{data}/killed.tar.gz"), folder);
+/// A node in the unpacked `killed.tar.gz` of the folder `data`, whose number is a part of its address.
+fn killed_node(data: &str, folder: &Folder, number: u8) -> Plan {
     let network = data.trim_start_matches(char::is_alphabetic);
-    let mut nodes = [1, 2, 3].map(|number| {
-        let plan = Plan::new(&folder.0, &format!("127.{network}.9.{number}"), "", "");
-        let config = more(&plan.host) + &fs::read_to_string(plan.folder.join("cube.toml")).unwrap();
-        start(Plan { config: config.replace("\"data\"", &format!("{:?}", plan.data())), ..plan })
-    });
+    let plan = Plan::new(&folder.0, &format!("127.{network}.9.{number}"), "", "");
+    let config = fs::read_to_string(plan.folder.join("cube.toml")).unwrap();
+    Plan { config: config.replace("\"data\"", &format!("{:?}", plan.data())), ..plan }
+}
+
+/// Starts the three nodes of that archive.
+fn start_killed_cluster(data: &str, folder: &Folder) -> [Node; 3] {
+    unpack(&format!("{data}/killed.tar.gz"), folder);
+    let mut nodes = [1, 2, 3].map(|number| start(killed_node(data, folder, number)));
     nodes.iter_mut().for_each(Node::wait_until_ready);
     nodes
 }
@@ -169,7 +182,7 @@ fn start_killed_cluster(data: &str, folder: &Folder, more: impl Fn(&str) -> Stri
 fn open_killed_cluster(data: &str) {
     let _turn = take_turn(data);
     let folder = Folder::new();
-    let nodes = start_killed_cluster(data, &folder, |_| String::new());
+    let nodes = start_killed_cluster(data, &folder);
     replay(&file(&format!("{data}/killed.txt")), &nodes, &folder.0);
 }
 
@@ -211,16 +224,49 @@ fn a_killed_cluster_of_format_13_opens_whole() {
     open_killed_cluster("format13");
 }
 
-/// The list asks every node. One of an older build would drop that connection, with the writes on it.
 #[test]
-fn a_cluster_of_version_13_refuses_the_list_of_etcds_members() {
+fn an_old_folder_is_not_migrated_with_options_that_cannot_work() {
     needs_linux!();
-    let _turn = take_turn("format13");
+    let _turn = take_turn("version15");
     let folder = Folder::new();
-    let nodes =
-        start_killed_cluster("format13", &folder, |host| format!("hold-upgrade = true\netcd.addr = \"{host}:2479\"\n"));
-    let refusal = call(&etcd_address(&nodes[0]), "cluster/member/list", json!({})).unwrap_err();
-    assert!(refusal.contains("the cluster has 13"), "{refusal}");
+    unpack("version15/killed.tar.gz", &folder);
+    let plan = killed_node("version15", &folder, 1);
+    // The second refusal shows that the first one has not raised the version.
+    for (key, remedy) in [("hold-upgrade = true", "stop all nodes"), ("restored = \"monday\"", "remove the key")] {
+        let refused = Plan { config: format!("{key}\n{}", plan.config), ..plan.clone() };
+        let output = refused.start_expecting_failure();
+        assert!(output.contains("it has cluster version 15") && output.contains(remedy), "{output}");
+    }
+}
+
+/// The protocol in the hello of `node`, which it sends to a build of release 0.1.6.
+fn protocol_for_old_build(node: &Node) -> u32 {
+    let caller = Identity { node: NodeToken(77), incarnation: Incarnation(1), ..Identity::default() };
+    let mut hello = Vec::new();
+    put_hello(&mut hello, &Hello { protocol: RELEASED_PROTOCOL, ..Hello::new(caller, Channel::Client) });
+    let mut line = Line::open(&node.plan.address_at(8082));
+    line.send(&hello);
+    // The length, the checksum and the kind of the frame, the name of the product, and the protocol.
+    let mut head = [0; 21];
+    line.0.read_exact(&mut head).unwrap();
+    assert_eq!(&head[9..17], b"MATRIXKV");
+    u32::from_le_bytes(*head.last_chunk().unwrap())
+}
+
+#[test]
+fn a_migrated_node_sends_a_hello_that_older_builds_refuse() {
+    needs_linux!();
+    let _turn = take_turn("version16");
+    let folder = Folder::new();
+    unpack("version16/killed.tar.gz", &folder);
+    let mut nodes = Vec::from_iter([1, 2].map(|number| start(killed_node("version16", &folder, number))));
+    nodes.iter_mut().for_each(Node::wait_until_ready);
+    within("Prophet serves", || ctl(&nodes[0], &["--token", "token-of-root", "upgrade"]).1.contains("has version 17"));
+    assert!(nodes.iter().all(|node| protocol_for_old_build(node) != RELEASED_PROTOCOL));
+    // The way back to a usual hello keeps the next upgrade open.
+    nodes.push(start(killed_node("version16", &folder, 3)));
+    nodes[2].wait_until_ready();
+    within("no old build is left", || nodes.iter().all(|node| protocol_for_old_build(node) == RELEASED_PROTOCOL));
 }
 
 #[test]
@@ -290,7 +336,7 @@ fn an_increment_builds_on_a_backup_of_version_15_with_all_its_history() {
     let folder = Folder::new();
     unpack("version15/backup.tar.gz", &folder);
     let [second, third] = ["second", "third"].map(|name| folder.0.join(name).display().to_string());
-    let old = start_killed_cluster("version15", &folder, |_| String::new());
+    let old = start_killed_cluster("version15", &folder);
     done(&old[0], &["--token", "token-of-root", "backup", &third, "--since", &second]);
     done(&old[0], &["backup", &third, "--verify"]);
     let changes = fs::read_dir(&third).unwrap().map(|file| fs::read_to_string(file.unwrap().path()).unwrap());

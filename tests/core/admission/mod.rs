@@ -1,4 +1,4 @@
-//! Admission of data folders. Here two nodes meet, and an older build is played by the messages that it sends.
+//! Admission of data folders. Here two nodes meet.
 
 mod search;
 
@@ -6,13 +6,11 @@ use std::{collections::VecDeque, time::Duration};
 
 use matrixkv::{
     admission::{Admission, Caller, Ignored, Judgement, OwnFolder, Passage, Refusal, Standing},
-    types::{CallId, ClusterVersion, FolderVersion, Incarnation, Instant, NodeToken, StoreId},
+    types::{CallId, FolderVersion, Incarnation, Instant, NodeToken, StoreId},
     wire::{Body, Request, Response},
 };
 
-const KNOWN: Standing =
-    Standing { is_gone: false, is_known: true, has_address: true, has_moved: false, version: ClusterVersion::BUILD };
-const BEFORE_ADMISSION: Standing = Standing { version: ClusterVersion::REPLAYS, ..KNOWN };
+const KNOWN: Standing = Standing { is_gone: false, is_known: true };
 const STEP: Duration = Duration::from_millis(100);
 
 fn version(incarnation: u64, batch: u64) -> FolderVersion {
@@ -24,7 +22,7 @@ fn caller(id: u64, FolderVersion { incarnation, batch }: FolderVersion) -> Calle
 }
 
 fn folder(id: u64, versions: &[FolderVersion]) -> OwnFolder {
-    OwnFolder { node: NodeToken(id), versions: versions.to_vec(), disowned: 0, follows_older_build: false }
+    OwnFolder { node: NodeToken(id), versions: versions.to_vec(), disowned: 0 }
 }
 
 /// A folder in its first run.
@@ -100,22 +98,20 @@ fn greet(from: &mut Node, to: &mut Node) -> [Option<Refusal>; 2] {
 
 #[test]
 fn a_restarted_node_is_admitted_and_an_old_copy_exits() {
-    for standing in [BEFORE_ADMISSION, KNOWN] {
-        for (batches, refusal) in [(512, None), (511, Some(Refusal::OldCopy(Incarnation(1))))] {
-            let mut witness = Node::new(restarted(1, 9), Some(version(1, 512)), standing);
-            let mut returning = Node::new(restarted(2, batches), Some(version(1, 0)), standing);
-            // A copy stays one after it has written more than its original.
-            returning.caller.durable = 10_000;
-            assert_eq!(greet(&mut returning, &mut witness), [refusal, None]);
-            assert_eq!(witness.admission.to_save().folders[&NodeToken(2)], version(1, 512), "greetings move no memory");
-            assert_eq!([witness.takes(returning.caller), returning.takes(witness.caller)], [refusal.is_none(); 2]);
-        }
+    for (batches, refusal) in [(512, None), (511, Some(Refusal::OldCopy(Incarnation(1))))] {
+        let mut witness = Node::new(restarted(1, 9), Some(version(1, 512)), KNOWN);
+        let mut returning = Node::new(restarted(2, batches), Some(version(1, 0)), KNOWN);
+        // A copy stays one after it has written more than its original.
+        returning.caller.durable = 10_000;
+        assert_eq!(greet(&mut returning, &mut witness), [refusal, None]);
+        assert_eq!(witness.admission.to_save().folders[&NodeToken(2)], version(1, 512), "greetings move no memory");
+        assert_eq!([witness.takes(returning.caller), returning.takes(witness.caller)], [refusal.is_none(); 2]);
     }
 }
 
 #[test]
 fn admission_needs_no_memory_and_no_address() {
-    let stranger = Standing { is_known: false, has_address: false, ..KNOWN };
+    let stranger = Standing { is_known: false, ..KNOWN };
     for saved in [None, Some(version(1, 512))] {
         let mut node = Node::new(restarted(1, 9), saved, stranger);
         let mut returning = Node::new(restarted(2, 600), None, stranger);
@@ -157,12 +153,10 @@ fn a_store_that_is_gone_gets_a_proof_and_ends_no_other() {
 }
 
 #[test]
-fn given_up_needs_no_proof_until_all_builds_give_one() {
-    for (cluster, exits) in [(ClusterVersion::ADMISSION, true), (ClusterVersion::RESTORES, false)] {
-        let mut lost = Node::new(fresh(2), Some(version(1, 9)), Standing { version: cluster, ..KNOWN });
-        lost.receive(caller(1, version(2, 9)), Body::Response { call: CallId(1), response: Response::GivenUp });
-        assert_eq!(lost.admission.refusal().is_some(), exits);
-    }
+fn given_up_needs_a_proof() {
+    let mut lost = Node::new(fresh(2), Some(version(1, 9)), KNOWN);
+    lost.receive(caller(1, version(2, 9)), Body::Response { call: CallId(1), response: Response::GivenUp });
+    assert_eq!(lost.admission.refusal(), None);
 }
 
 #[test]
@@ -177,43 +171,10 @@ fn a_refusal_does_not_strike_a_new_folder_at_the_same_address() {
 }
 
 #[test]
-fn an_older_build_is_admitted_when_it_has_asked() {
-    for (standing, is_proof) in [(BEFORE_ADMISSION, true), (KNOWN, false)] {
-        let mut node = Node::new(fresh(1), None, standing);
-        let [first, second, late] = [version(1, 512), version(2, 600), version(258, 9000)].map(|it| caller(2, it));
-        assert!(node.takes(first) && !node.takes(second));
-        node.receive(second, request(Request::NewVersion));
-        assert_eq!(node.takes(second), is_proof);
-        node.receive(late, request(Request::NewVersion));
-        assert!(!node.takes(late), "its list has lost the version that it would have to compare");
-    }
-}
-
-#[test]
-fn an_older_build_that_does_not_ask_again_passes_if_its_numbers_fit() {
-    for (follows_older_build, timeout) in [(true, STEP * 5), (false, STEP * 1000)] {
-        for (its, passes) in [(version(2, 600), true), (version(2, 511), false), (version(200, 600), false)] {
-            let mut node =
-                Node::new(OwnFolder { follows_older_build, ..fresh(1) }, Some(version(1, 512)), BEFORE_ADMISSION);
-            node.ignores(caller(2, its), timeout);
-            assert_eq!([node.takes(caller(2, its)), node.takes(caller(2, its))], [passes; 2]);
-            assert_eq!(node.admission.to_save().folders[&NodeToken(2)], version(1, 512));
-        }
-    }
-}
-
-#[test]
-fn a_node_asks_an_older_build_before_it_listens_to_it() {
-    let older = caller(1, version(1, 0));
-    let mut node = Node::new(restarted(2, 100), Some(version(1, 0)), BEFORE_ADMISSION);
-    let Some(Body::Request { call, request: Request::LastVersion }) = node.receive(older, alive()).question else {
-        panic!("an older build answers only at its client address");
-    };
-    node.ignores(older, STEP * 2000);
-    node.receive(older, Body::Response { call, response: Response::LastVersion(Some(version(1, 100))) });
-    assert!(node.takes(older));
-
-    let mut moved = Node::new(restarted(2, 100), Some(version(1, 0)), Standing { has_moved: true, ..BEFORE_ADMISSION });
-    moved.ignores(older, STEP * 30);
-    assert!(moved.takes(older), "only talking brings the new addresses");
+fn the_word_of_a_restarted_node_is_no_proof() {
+    let mut node = Node::new(fresh(1), None, KNOWN);
+    let [first, second] = [version(1, 512), version(2, 600)].map(|it| caller(2, it));
+    assert!(node.takes(first) && !node.takes(second));
+    node.receive(second, request(Request::NewVersion));
+    assert!(!node.takes(second));
 }

@@ -66,7 +66,7 @@ fn an_old_drain_takes_no_id() {
     };
     let mut batch = Batch::new(engine.view());
     let settings = Config::default().cluster;
-    Prophet::write_founding(ClusterId(1), &founder, ClusterVersion::REPORTS, settings, &mut batch).unwrap();
+    Prophet::write_founding(ClusterId(1), &founder, ClusterVersion(7), settings, &mut batch).unwrap();
     engine.commit(batch).unwrap();
     let row = GroupRow::read(&engine.view(), ShardId::METADATA).unwrap().unwrap();
     let mut meta = MetaMachine::open(&row.machine, &engine.view()).unwrap();

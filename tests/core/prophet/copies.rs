@@ -23,17 +23,9 @@ struct Cluster {
 
 impl Cluster {
     /// If the shard of `old` `is_merged`, the one before it has its keys up to "t". Otherwise it has them itself.
-    fn new(version: ClusterVersion, is_merged: bool) -> Cluster {
-        let mut prophet = Member::found_in(version, settings());
-        let mut register = |node| {
-            let info = StoreInfo { build: version, folder: version, ..store(0, node, 1) };
-            let ProphetReply::Registered { store, .. } = prophet.ask(node, ProphetRequest::Register(Box::new(info)))
-            else {
-                panic!()
-            };
-            store
-        };
-        let stores = [10, 20, 30].map(&mut register).to_vec();
+    fn new(is_merged: bool) -> Cluster {
+        let mut prophet = Member::found();
+        let stores = [10, 20, 30].map(|node| prophet.register(node)).to_vec();
         let ProphetReply::Cluster { mut routes, .. } = prophet.ask(10, ProphetRequest::Cluster) else { panic!() };
         let (second, first) = (routes.remove(1).shard, routes.remove(0).shard);
         let reply = prophet.ask(10, ProphetRequest::SplitIds { shard: second.id, replicas: 1 });
@@ -62,8 +54,8 @@ impl Cluster {
         leaderless: &[Leaderless],
         remnants: &[Leaderless],
     ) -> (Vec<Recovery>, Vec<ServedKeys>) {
-        let (node, version) = (10 * (n as u64 + 1), self.version());
-        let info = StoreInfo { build: version, folder: version, ..store(self.stores[n].0, node, 1) };
+        let node = 10 * (n as u64 + 1);
+        let info = store(self.stores[n].0, node, 1);
         let without = vec![self.left.id, self.right.id];
         let heartbeat = StoreHeartbeat { info, quarantined: vec![], leaderless: leaderless.to_vec(), without };
         match self.prophet.ask(node, ProphetRequest::store_heartbeat(heartbeat, remnants.to_vec())) {
@@ -71,11 +63,6 @@ impl Cluster {
             ProphetReply::StoreWithServedKeys(orders, served) => (orders.recover, served),
             other => panic!("{other:?}"),
         }
-    }
-
-    fn version(&mut self) -> ClusterVersion {
-        let ProphetReply::Knowledge(knowledge) = self.prophet.ask(10, ProphetRequest::Knowledge) else { panic!() };
-        knowledge.version
     }
 
     /// The first or the second store reports itself and its shard.
@@ -124,23 +111,21 @@ impl Cluster {
 
 #[test]
 fn a_removed_replica_stays_until_its_keys_are_served() {
-    for (version, keeps_remnants) in [(ClusterVersion::RESTORES, false), (ClusterVersion::REMNANTS, true)] {
-        for is_merged in [false, true] {
-            let mut cluster = Cluster::new(version, is_merged);
-            assert!(cluster.is_old_removed());
-            for half in [0, 1] {
-                cluster.pass(&[half]);
-                assert_eq!(cluster.is_old_removed(), keeps_remnants, "{version}, {is_merged}, {half}");
-            }
-            cluster.pass(&[]);
-            assert!(!cluster.is_old_removed());
+    for is_merged in [false, true] {
+        let mut cluster = Cluster::new(is_merged);
+        assert!(cluster.is_old_removed());
+        for half in [0, 1] {
+            cluster.pass(&[half]);
+            assert!(cluster.is_old_removed(), "{is_merged}, {half}");
         }
+        cluster.pass(&[]);
+        assert!(!cluster.is_old_removed());
     }
 }
 
 #[test]
 fn a_remnant_goes_as_far_as_leaders_report_its_keys() {
-    let mut cluster = Cluster::new(ClusterVersion::REMNANTS, true);
+    let mut cluster = Cluster::new(true);
     let remnants = [cluster.remnant(range("m", ""))];
     let served_after = |cluster: &mut Cluster, leader: Option<usize>| {
         cluster.prophet.wait(1);
@@ -157,24 +142,24 @@ fn a_remnant_goes_as_far_as_leaders_report_its_keys() {
 #[test]
 fn a_lost_shard_goes_on_with_a_removed_replica_or_with_its_remnant() {
     for is_merged in [false, true] {
-        let mut cluster = Cluster::new(ClusterVersion::REMNANTS, is_merged);
+        let mut cluster = Cluster::new(is_merged);
         let expected = [(cluster.old.replica, range("t", ""))];
         assert_eq!(cluster.recover(&[cluster.old.clone()], &[]), expected);
-        let mut cluster = Cluster::new(ClusterVersion::REMNANTS, is_merged);
+        let mut cluster = Cluster::new(is_merged);
         assert_eq!(cluster.recover(&[], &[cluster.remnant(range("t", ""))]), expected);
     }
 }
 
 #[test]
 fn only_the_keys_without_any_rows_begin_empty() {
-    let mut cluster = Cluster::new(ClusterVersion::REMNANTS, false);
+    let mut cluster = Cluster::new(false);
     let expected = [(ReplicaId::NONE, range("t", "w")), (cluster.old.replica, range("w", ""))];
     assert_eq!(cluster.recover(&[], &[cluster.remnant(range("w", ""))]), expected);
 }
 
 #[test]
 fn a_lost_shard_waits_for_a_member_that_has_yet_to_split() {
-    let mut cluster = Cluster::new(ClusterVersion::REMNANTS, false);
+    let mut cluster = Cluster::new(false);
     cluster.left.peers.push(Peer { role: PeerRole::Learner, ..cluster.old.shard.peers[0] });
     cluster.left.epoch.conf_ver += 1;
     assert_eq!(cluster.recover(&[cluster.old.clone()], &[]), []);

@@ -5,7 +5,10 @@ use std::{
     collections::{BTreeMap, VecDeque},
 };
 
-use matrixkv::prophet::Ended;
+use matrixkv::{
+    prophet::{Command, MetaMachine},
+    types::ShardId,
+};
 use raft::eraftpb::{Message, MessageType};
 
 use super::{garbled::take_raft, *};
@@ -190,9 +193,8 @@ fn a_lost_member_is_removed_before_its_successor_votes() {
 /// A volume is mounted late, so that an empty folder has taken the member's place.
 #[test]
 fn a_replaced_member_joins_again_unless_an_administrator_removes_its_node() {
-    let [old, new] = [ClusterVersion::ADMISSION, ClusterVersion::RESTORES];
-    for (version, is_removed) in [(new, false), (new, true), (old, false)] {
-        let mut group = Group::of_three_from(Member::found_in(version, settings()));
+    for is_removed in [false, true] {
+        let mut group = Group::of_three();
         let original = group.members.remove("third:1").unwrap();
         let successor = group.join(33, "third");
         group.run(30);
@@ -202,7 +204,7 @@ fn a_replaced_member_joins_again_unless_an_administrator_removes_its_node() {
         group.members.insert("third:1".into(), original);
         group.run(40);
         let ended = group.members["third:1"].prophet.ended();
-        if is_removed || version == old {
+        if is_removed {
             assert_eq!(ended, Some(Ended::Removed));
             assert_eq!(group.ask_to_join(3, "third"), JoinReply::removed());
             continue;
@@ -404,5 +406,45 @@ fn members_that_moved_are_found() {
         group.members = after.collect();
         group.run(100);
         assert_eq!(addresses(&mut group), ["first", "second", "third"].map(at));
+    }
+}
+
+/// As a voter that exits, it would cost the older release's group its majority.
+#[test]
+fn a_new_member_of_an_old_cluster_ends_before_it_acknowledges_anything() {
+    let mut founder = Member::found_in(ClusterVersion(16), settings());
+    let learner = MemberInfo { id: ReplicaId(5000), voter: false, ..member(2, "second") };
+    // This build takes no member into such a group, so the test commits the command as that release does.
+    let view = founder.engine.view();
+    let mut log = matrixkv::raft::Group::<MetaMachine>::open(
+        ShardId::METADATA,
+        Incarnation(2),
+        config().group,
+        Rng::new(1),
+        0,
+        &view,
+    )
+    .unwrap();
+    log.campaign_alone();
+    for command in [None, Some(Command::PutMember(learner.clone()))] {
+        command.inspect(|command| log.propose(1, command).unwrap());
+        while log.has_work() {
+            let mut batch = Batch::new(founder.engine.view());
+            log.ready(&mut batch).unwrap();
+            founder.engine.commit(batch).unwrap();
+            log.advance();
+        }
+    }
+    founder.incarnation = 2;
+    founder.restart();
+    let second = joined(learner.id, founder.now);
+    let members = BTreeMap::from([("first:1".into(), founder), ("second:1".into(), second)]);
+    let mut group = Group { members, answers: Vec::new() };
+    for _ in 0..2 {
+        group.run(60);
+        let second = group.members.get_mut("second:1").unwrap();
+        assert_eq!(second.prophet.ended(), Some(Ended::OldCluster));
+        second.restart();
+        assert_eq!(second.prophet.status().members, [], "it has kept no metadata");
     }
 }

@@ -16,7 +16,7 @@ use matrixkv::env::MemoryDisk;
 use matrixkv::{
     config::{ClusterSettings, Config},
     engine::{Batch, Engine, Table},
-    prophet::{Input, Prophet, ProphetConfig, Send, Ticket},
+    prophet::{Ended, Input, Prophet, ProphetConfig, Send, Ticket},
     types::{
         ClusterId, ClusterVersion, Incarnation, Instant, NodeToken, Peer, PeerRole, ReplicaId, Rng, Shard, ShardRoute,
         StoreId,
@@ -73,8 +73,8 @@ pub fn store(id: u64, node: u64, incarnation: u64) -> StoreInfo {
         name: format!("node{node}"),
         raft_address: format!("host{node}:1"),
         client_address: format!("host{node}:2"),
-        build: ClusterVersion::FIRST,
-        folder: ClusterVersion::FIRST,
+        build: ClusterVersion::OLDEST,
+        folder: ClusterVersion::OLDEST,
         labels: vec![],
         capacity: 0,
         available: 0,
@@ -93,7 +93,7 @@ impl Member {
     }
 
     fn found_with(settings: ClusterSettings) -> Member {
-        Member::found_in(ClusterVersion::FIRST, settings)
+        Member::found_in(ClusterVersion::OLDEST, settings)
     }
 
     fn found_in(version: ClusterVersion, settings: ClusterSettings) -> Member {
@@ -115,7 +115,7 @@ impl Member {
 
     fn turn(&mut self) -> Vec<Send> {
         let mut sends = Vec::new();
-        while self.prophet.has_work() {
+        while self.prophet.has_work() && self.prophet.ended() != Some(Ended::OldCluster) {
             let mut batch = Batch::new(self.engine.view());
             let ready = self.prophet.ready(&mut batch).unwrap();
             self.engine.commit(batch).unwrap();

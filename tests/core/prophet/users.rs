@@ -22,11 +22,7 @@ fn users_outlive_their_leader_and_one_of_them_is_an_administrator() {
     let mut prophet = Member::found();
     let put = |prophet: &mut Member, user| prophet.ask(10, ProphetRequest::PutUser(user));
     let refused = |reply, why: &str| matches!(reply, ProphetReply::Refused(reason) if reason.contains(why));
-    assert!(refused(put(&mut prophet, user("root", Role::Admin)), "a build that knows no users"));
-    let store = (prophet.register(10), 10);
-    for folder in [ClusterVersion::FIRST, ClusterVersion::USERS] {
-        prophet.report_version(store, ClusterVersion::USERS, folder).unwrap();
-    }
+    prophet.register(10);
     assert!(refused(put(&mut prophet, user("alice", Role::Client)), "no administrator"));
     assert_eq!(put(&mut prophet, user("root", Role::Admin)), ProphetReply::Accepted);
     assert_eq!(put(&mut prophet, user("alice", Role::Client)), ProphetReply::Accepted);

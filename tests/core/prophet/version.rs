@@ -2,10 +2,15 @@
 
 use std::assert_matches;
 
+use matrixkv::{
+    types::{Role, User},
+    wire::Knowledge,
+};
+
 use super::*;
 
-const OLD: ClusterVersion = ClusterVersion::FIRST;
-const NEW: ClusterVersion = ClusterVersion(2);
+const OLD: ClusterVersion = ClusterVersion::OLDEST;
+const NEW: ClusterVersion = ClusterVersion::BUILD;
 
 impl Member {
     /// The heartbeat of a store whose node runs `build`, with `folder` in its data folder. Returns the version of the
@@ -78,4 +83,49 @@ fn only_stores_in_use_count() {
     assert_eq!(prophet.ask(1, removal), ProphetReply::Accepted);
     prophet.report_version(first, NEW, NEW).unwrap();
     assert_eq!(prophet.report_version(first, NEW, NEW), Ok((NEW, NEW)));
+}
+
+/// The version of release 0.1.1, in which a change of the users takes no id.
+const UNSTAMPED: ClusterVersion = ClusterVersion(6);
+
+fn knowledge(prophet: &mut Member) -> Knowledge {
+    let ProphetReply::Knowledge(knowledge) = prophet.ask(10, ProphetRequest::Knowledge) else { panic!() };
+    *knowledge
+}
+
+/// Otherwise the stamp of the policy would never change, and a removed user would keep access.
+#[test]
+fn an_old_cluster_gets_the_oldest_version_without_its_stores() {
+    let mut prophet = Member::found_in(UNSTAMPED, settings());
+    for node in [10, 20] {
+        let info = StoreInfo { build: UNSTAMPED, folder: UNSTAMPED, ..store(0, node, 1) };
+        let request = ProphetRequest::Register(Box::new(info));
+        prophet.prophet.step(prophet.now, Input::Request { ticket: Ticket(0), node: NodeToken(node), request });
+    }
+    prophet.turn();
+    prophet.restart();
+    let put = ProphetRequest::PutUser(User::new("root".into(), [1; 32], Role::Admin, Vec::new()));
+    assert_matches!(prophet.ask(10, put.clone()), ProphetReply::NotLeader(_));
+    assert_matches!(prophet.register_with(30, NEW), ProphetReply::NotLeader(_));
+    assert_matches!(prophet.join(member(2, "second")), Some(JoinReply::Later(_)));
+
+    prophet.wait(1);
+    let migrated = knowledge(&mut prophet);
+    assert_eq!(migrated.version, OLD);
+    assert_eq!(Vec::from_iter(migrated.stores.iter().map(|store| (store.build, store.folder))), [(UNSTAMPED, OLD); 2]);
+    assert_eq!(prophet.ask(10, put), ProphetReply::Accepted);
+    assert!(knowledge(&mut prophet).stamp() > migrated.stamp());
+
+    let [first, away] = [(migrated.stores[0].id, 10), (migrated.stores[1].id, 20)];
+    assert_eq!(prophet.report_version(first, NEW, OLD), Ok((OLD, OLD)), "the next version waits for all stores");
+    assert!(prophet.report_version(away, UNSTAMPED, UNSTAMPED).unwrap_err().contains("a newer build"));
+}
+
+#[test]
+fn an_old_cluster_without_a_store_takes_its_first_one() {
+    let mut prophet = Member::found_in(UNSTAMPED, settings());
+    prophet.wait(1);
+    assert_matches!(prophet.register_with(10, NEW), ProphetReply::NotLeader(_), "an old version would end the node");
+    prophet.wait(1);
+    assert_matches!(prophet.register_with(10, NEW), ProphetReply::Registered { version: OLD, .. });
 }

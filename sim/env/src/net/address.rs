@@ -1,5 +1,5 @@
 //! Names and addresses: server `k` is `nodek` and 10.0.0.k+1, client `k` is node 100 + k, `clientk` and 10.0.1.k+1.
-//! Server `k` is 127.46.2.k+1 too, as in the data folders that seeds migrate.
+//! Server `k` is 127.46.2.k+1 and 127.N.9.k+1 too, as in the data folders that seeds migrate.
 
 use std::io;
 
@@ -19,7 +19,8 @@ fn host_node(here: usize, host: &str) -> Option<usize> {
         return Some(here);
     }
     let numbered = |prefix: &str| host.strip_prefix(prefix)?.parse::<usize>().ok();
-    let server = numbered("node").or_else(|| numbered("10.0.0.").or_else(|| numbered("127.46.2."))?.checked_sub(1));
+    let archived = || numbered("127.46.2.").or_else(|| host.strip_prefix("127.")?.split_once(".9.")?.1.parse().ok());
+    let server = numbered("node").or_else(|| numbered("10.0.0.").or_else(archived)?.checked_sub(1));
     let client = || numbered("client").or_else(|| numbered("10.0.1.")?.checked_sub(1));
     server.or_else(|| Some(FIRST_CLIENT + client()?))
 }

@@ -44,8 +44,7 @@ impl Disaster {
         let mut away: Vec<_> = world.model().intents.members.iter().copied().collect();
         let others: Vec<_> = (0..self.stores.len()).filter(|node| !away.contains(node)).collect();
         let other = others[pick.checked_rem(others.len())?];
-        // A cluster with older builds takes no census.
-        let count = Some(away.len()).filter(|count| *count >= 3 && !world.knobs().old_builds)?;
+        let count = Some(away.len()).filter(|count| *count >= 3)?;
         away.rotate_left(pick % count);
         let lost = away.split_off((count - 1) / 2);
         if world.knobs().has_users {

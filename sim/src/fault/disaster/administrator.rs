@@ -44,7 +44,7 @@ impl Administrator {
     }
 
     /// The command without `--yes`, until no node is missing in its output. `before` is called before each try, and
-    /// its last result is returned with the preview. `None` in a cluster with older builds.
+    /// its last result is returned with the preview. `None` if the node does not know the route.
     pub async fn preview<T>(&mut self, procedure: &Procedure, before: impl Fn() -> T) -> Option<(T, Value)> {
         let mut first_at = None;
         loop {

@@ -12,12 +12,12 @@ mod merging;
 mod parting;
 mod preview;
 
-use std::{collections::BTreeMap, path::Path, time::Duration};
+use std::{path::Path, time::Duration};
 
 use futures_util::future::join;
 use matrixkv::{
     env::Disk,
-    types::{ClusterVersion, KeyRange, ReplicaId, Rng, Shard, ShardId},
+    types::{KeyRange, Rng, Shard, ShardId},
 };
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -46,7 +46,6 @@ use crate::{
     env::{Image, KillKind},
     knobs::{Knobs, pick},
     show, span,
-    target::Target,
     world::{State, World},
 };
 
@@ -115,8 +114,6 @@ struct Disaster {
     values: [Register<Option<String>>; 2],
     /// The witness has every write that was acknowledged by this time.
     kept_until: Duration,
-    /// Whether the only rows of the second key may be gone before the administrator begins.
-    may_lose_half: bool,
     /// The highest version that a read of the first key has shown.
     version: Option<u64>,
 }
@@ -204,7 +201,6 @@ impl Disaster {
             old_folders: None,
             values,
             kept_until: Duration::ZERO,
-            may_lose_half: false,
             version: None,
         };
         while disaster.stores.len() < world.knobs().nodes {
@@ -391,16 +387,13 @@ impl Disaster {
         }
         for half in self.half_at_risk(lost, behind) {
             world.record().observer.lost_shard(half.id);
-            let keeps_rows = world.knobs().all_know(ClusterVersion::REMNANTS);
-            self.may_lose_half |= !keeps_rows && half.range.contains(KEYS[1].as_bytes());
         }
         true
     }
 
     /// The shards of the witness's second half, which may have split again, of which no node that is left has a
     /// replica, if the first half may take the replica of the node that is `behind` before anyone knows of the loss. It
-    /// does so with a snapshot if it keeps its majority, or by telling that node of its removal. An older build then
-    /// drops the rows too.
+    /// does so with a snapshot if it keeps its majority, or by telling that node of its removal.
     fn half_at_risk(&self, lost: &[usize], behind: usize) -> Vec<Shard> {
         let mut shards = self.world.model().shards.descriptors();
         let Some(first) = shards.iter().find(|shard| shard.range.contains(KEYS[0].as_bytes())).cloned() else {
@@ -450,13 +443,9 @@ impl Disaster {
         if may_start_at_once {
             administrator.start_lost(procedure);
         }
-        let members = world.model().member_replicas.clone();
         administrator.reach_prophet(procedure).await;
-        if let Some(left) = left {
+        if left.is_some() {
             world.record().count("majorities of Prophet lost", 1);
-            if !world.knobs().all_know(ClusterVersion::RESTORES) {
-                self.excuse_dropped(&left, &members);
-            }
         }
         if !may_start_at_once {
             administrator.start_lost(procedure);
@@ -474,26 +463,13 @@ impl Disaster {
         preview.filter(|_| late.is_none()).inspect(|preview| preview.judge(world));
     }
 
-    /// One of the members that are `left` has gone on alone. The others may stay out, unless they have joined already,
-    /// and so have another replica than `before`.
-    fn excuse_dropped(&self, left: &[usize], before: &BTreeMap<usize, ReplicaId>) {
-        let survivor = self.world.resolve(Target::ProphetLeader);
-        let after = self.world.model().member_replicas.clone();
-        for node in left.iter().filter(|node| Some(**node) != survivor && before.get(node) == after.get(node)) {
-            self.world.intend(|intents| {
-                intents.members.remove(node);
-                intents.dropped_members.insert(*node);
-            });
-        }
-    }
-
     /// Ends a node that has a voter of the witness, and that Prophet does not need. The recovery must wait for it.
     fn keep_survivor_away(&self, lost: &[usize], renewed: Option<usize>) -> Option<usize> {
         let (world, members) = (&self.world, self.world.model().intents.members.clone());
         let shards = world.model().shards.descriptors();
         let mut voters = shards.iter().filter(|shard| is_witness(shard)).flat_map(|shard| self.voters(shard));
         let node = voters.find(|node| !lost.contains(node) && !members.contains(node) && Some(*node) != renewed)?;
-        if self.may_lose_half || !world.end(node, KillKind::Process) {
+        if !world.end(node, KillKind::Process) {
             return None;
         }
         world.keep_away(node);
@@ -508,7 +484,7 @@ impl Disaster {
         let left: Vec<_> = members.iter().copied().filter(|node| !lost.contains(node)).collect();
         let has_majority = 2 * left.len() > members.len();
         match preview {
-            None if !world.knobs().old_builds => world.misleads("a cluster of this build gives no preview".into()),
+            None => world.misleads("the cluster gives no preview".into()),
             Some(preview) if preview.keeps_prophet() != has_majority => {
                 world.misleads(format!("the preview is wrong about Prophet, of whose members {left:?} are left"));
             }
@@ -532,7 +508,6 @@ impl Disaster {
         let world = &self.world;
         for (key, register) in KEYS.iter().zip(&self.values) {
             let mut possible: Vec<_> = register.since(self.kept_until).cloned().collect();
-            possible.extend((self.may_lose_half && *key == KEYS[1]).then_some(None));
             for node in 0..world.knobs().nodes {
                 let found = loop {
                     let called = Call::get(format!("/get?key={}", encoded(key))).to(world, node).await;
@@ -584,7 +559,7 @@ fn read_first_key() -> Call {
     Call::get(format!("/get?key={}", encoded(KEYS[0])))
 }
 
-/// The version in the answer to a read. A cluster with older builds shows none.
+/// The version in the answer to a read.
 fn version(called: &Called) -> Option<u64> {
     called.0.as_ref().ok()?.version()
 }

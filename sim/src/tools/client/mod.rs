@@ -33,7 +33,7 @@ use crate::{
     cluster::Cluster,
     foreign::Program,
     history::{Event, EventType, Function, Outcome, Value},
-    record::{AT_PRESENT_BUILD, DONE, REFUSED, UNKNOWN},
+    record::{DONE, REFUSED, UNKNOWN},
 };
 
 pub use self::ttl::MILLIS_MAX;
@@ -217,7 +217,6 @@ impl<G: Cluster> Client<G> {
     /// As [`Self::count`], and also for `function`, so that one which never works is noticed.
     pub fn count_call(&self, function: &str, answered: &Observed) {
         self.count(answered);
-        self.cluster.record().count(AT_PRESENT_BUILD, (!self.cluster.knobs().old_builds).into());
         self.cluster.record().count_call(function, matches!(answered, Observed::Done(_) | Observed::Unmet));
     }
 

@@ -8,7 +8,7 @@ use crate::{
     history::{EventType, Function, Value},
 };
 
-/// Whether the key is missing. An older build answers 404 to the path.
+/// Whether the key is missing.
 fn reports_missing(body: &[u8]) -> bool {
     serde_json::from_slice::<serde_json::Value>(body).is_ok_and(|answer| answer["found"] == false)
 }

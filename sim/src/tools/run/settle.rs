@@ -5,7 +5,6 @@
 use std::time::Duration;
 
 use madsim::time::sleep;
-use matrixkv::types::ClusterVersion;
 
 use super::course::demand_full_replication;
 use crate::{
@@ -91,9 +90,7 @@ pub(super) async fn stop_nodes(world: &World) {
 /// Inspects the disks: every row can be read, what each replica has counted is what its rows add up to, every row
 /// has an owner, and logs match. So a verification that has passed over damage is found out.
 pub(super) fn recount(world: &World) {
-    // A cluster with older builds cannot verify, so a bit that flipped may be read here for the first time.
-    let is_verified = |node: &usize| world.knobs().all_know(ClusterVersion::REPAIRS) || !world.is_spoiled(*node);
-    let nodes = (0..world.knobs().nodes).filter(is_verified).filter(|node| world.state(*node) == State::Down);
+    let nodes = (0..world.knobs().nodes).filter(|node| world.state(*node) == State::Down);
     for (invariant, message) in sums::recount_all(nodes.map(|node| (node, world.disk(node)))) {
         world.record().violation(invariant, world.now(), message);
     }

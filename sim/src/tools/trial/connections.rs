@@ -72,10 +72,10 @@ fn choose(world: &World, plan: &Plan) -> Option<(usize, Fault)> {
     (!faults.is_empty()).then(|| faults.swap_remove(rng.below(faults.len() as u64) as usize))
 }
 
-/// Whether each node runs and would start again, and Prophet can spare a link. An older build forwards nothing.
+/// Whether each node runs and would start again, and Prophet can spare a link.
 fn is_whole(world: &World) -> bool {
     let is_sound = |node| world.state(node) == State::Up && !world.is_spoiled(node);
-    (0..world.knobs().nodes).all(is_sound) && world.members().len() >= 3 && !world.knobs().old_builds
+    (0..world.knobs().nodes).all(is_sound) && world.members().len() >= 3
 }
 
 async fn judge(world: &World, number: usize, fault: Fault, prober: &Prober<World>) -> Result<(), String> {

@@ -100,9 +100,6 @@ pub(super) async fn demand_no_leader_shown(world: &World, node: usize) -> Result
 /// A node that is cut off must come to refuse connections to its Redis port, or clients of Sentinel stay on it.
 pub(super) async fn demand_redis_closed(world: &World, node: usize) -> Result<(), String> {
     let knobs = world.knobs();
-    if !knobs.has_redis() {
-        return Ok(());
-    }
     let (env, address) = (world.watcher_env(), world.redis_address(node));
     // A node that has just lost its last replica notices the outage by four unanswered heartbeats.
     let bound = bound(knobs) + RARE_HEARTBEAT * 4;

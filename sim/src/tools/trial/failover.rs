@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, pin::pin, time::Duration};
 
 use futures_util::future::{join, join3, select, try_join_all};
 use madsim::time::sleep;
-use matrixkv::types::{ClusterVersion, ShardId};
+use matrixkv::types::ShardId;
 
 use super::{
     bounds,
@@ -67,8 +67,6 @@ pub(crate) async fn lose_leaders(world: &World, plan: &Plan) -> Option<usize> {
         wait_for_settled_leaders(world).await;
         let target = if rng.chance(0.2) { Target::ProphetLeader } else { Target::Leader(rng.below(64)) };
         let node = world.resolve(target)?;
-        // An older node does not say that its disk hangs.
-        let has_bounds = has_bounds && (fault != LastFault::HungDisk || knobs.all_know(ClusterVersion::STALLS));
         let trial = Trial { world: world.clone(), prober: prober.clone(), fault, node, has_bounds };
         if let Err(why) = world.watcher().spawn(trial.run()).await.expect("it does not panic") {
             let message = format!("after one {} of node{node} in a whole cluster, {why}", fault.name());

@@ -126,7 +126,7 @@ const FIGURES: [&str; 6] = ["key-bytes", "history-bytes", "leases", "watchers", 
 
 async fn list<E: Env>(tool: &Tool<E>, keyspaces: &Keyspaces<'_, E>) -> Result<End, Failure> {
     let (all, default_owner) = (keyspaces.list().await?, keyspaces.default_owner().await?);
-    // A node of an older build has no figures.
+    // The list is of use without figures too.
     let measured = tool.get::<api::keyspaces::Keyspaces>("/keyspaces").await.unwrap_or_default().keyspaces;
     let columns = [&["keyspace", "user", "revision", "compacted", "state"][..], &FIGURES].concat();
     let (mut table, mut objects) = (show::table(&columns), Vec::new());

@@ -27,6 +27,7 @@ use indicatif::BinaryBytes;
 use redb::Database;
 
 pub(super) use self::file::format_of;
+pub use self::rows::CLUSTER_VERSION;
 pub(crate) use self::rows::{KEY_VERSION, OWN_SETTINGS, decode, prophet_command, wrote};
 use self::{file::OldFile, rows::Converter};
 use super::{

@@ -35,7 +35,7 @@ const ROW_HEAD: [u8; 2] = [0, KEY_VERSION as u8];
 pub const OWN_SETTINGS: u8 = b'f';
 
 /// The version of a migrated cluster. It is fixed, since members that different builds migrate must be equal.
-const CLUSTER_VERSION: ClusterVersion = ClusterVersion::REPORTS;
+pub const CLUSTER_VERSION: ClusterVersion = ClusterVersion(7);
 
 /// The default interval between heartbeats. It stands for a store's own until its next heartbeat.
 const HEARTBEAT_MS: u64 = 10_000;

@@ -209,7 +209,7 @@ impl Shrinking {
         remedies.end(self.remedy);
         let after = occupied(disk, path)?;
         let path = path.display();
-        log::info!(target: "matrixkv::engine::shrink", %path, before, after, "compacted a file that was mostly free");
+        log::info!(%path, before, after, "compacted a file that was mostly free");
         Ok(Step::Done)
     }
 }

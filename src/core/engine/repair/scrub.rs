@@ -70,7 +70,7 @@ impl Remedies {
         if let Some(error) = fault {
             probe!(Engine, "a scrub finds a wrong block, and has the file rewritten");
             let path = path.display();
-            log::warn!(target: "matrixkv::engine::renewal", %path, %error, "a block is wrong: the file is rewritten");
+            log::warn!(%path, %error, "a block is wrong: the file is rewritten");
             self.ask_for(Remedy::Rewrite);
             return None;
         }

@@ -42,7 +42,6 @@ use crate::{
         },
     },
     env::{File, ReadFault},
-    released::sentences::ZEROED,
     threshold::{Threshold, threshold},
 };
 
@@ -150,7 +149,7 @@ pub fn check(first: usize, blocks: &[u8], sums: &[u8], unwritten: Unwritten) -> 
         let (block, found) = (first + nth, u64::from_le_bytes(*found));
         let is_fresh = found == 0 && bytes.iter().all(|byte| *byte == 0);
         if is_fresh && unwritten == Unwritten::AreDamage {
-            return Err(crate::env::Zeroed(format!("block {block} of the file {ZEROED}")).into());
+            return Err(crate::env::Zeroed(format!("block {block} of the file has only zeros")).into());
         }
         if !is_fresh && found != sum(block, bytes) {
             return Err(ReadFault::WrongBytes.error(format!("block {block} of the file is not what was written there")));

@@ -60,17 +60,17 @@ pub enum Command {
     RemoveUser(String),
     /// Gives all members the same settings after a migration from data format 6. Void if they have them.
     ShareSettings(Box<ClusterSettings>),
-    /// These shards, with these first keys, have ended: a newer one has that key. Since `ClusterVersion::RANGES`.
+    /// These shards, with these first keys, have ended: a newer one has that key.
     DropShards(Vec<(ShardId, Vec<u8>)>),
-    /// As [`Self::RemoveMember`], but its data folder may join again. Since `ClusterVersion::RESTORES`.
+    /// As [`Self::RemoveMember`], but its data folder may join again.
     ReplaceMember(ReplicaId),
-    /// Every shard has its replicas after a restore from snapshots. Since `ClusterVersion::RESTORES`.
+    /// Every shard has its replicas after a restore from snapshots.
     FinishRestore,
-    /// Changes the user of that name. Since `ClusterVersion::USER_EDITS`.
+    /// Changes the user of that name.
     EditUser(String, UserEdit),
-    /// A backup was completed at this second since 1970. Since `ClusterVersion::LAST_BACKUP`.
+    /// A backup was completed at this second since 1970.
     NoteBackup(u64),
-    /// A continuous backup can restore this second since 1970. Since `ClusterVersion::POINTS`.
+    /// A continuous backup can restore this second since 1970.
     NotePoint(u64),
     /// Raises [`ClusterSettings::first_generation`], and never lowers it. Since `ClusterVersion::SAFE_DEFAULTS`.
     RaiseGeneration(u64),

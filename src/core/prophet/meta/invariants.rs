@@ -4,7 +4,8 @@
 use super::{Command, MetaMachine};
 use crate::{
     invariant::invariant,
-    types::{ClusterVersion, Role},
+    migrate,
+    types::Role,
     wire::{StoreInfo, StoreState},
 };
 
@@ -46,7 +47,7 @@ impl Before {
 
     /// Whether the policy has got a new stamp, if the cluster takes any. See [`MetaMachine::policy_changed`].
     fn is_stamped(&self, new: &MetaMachine) -> bool {
-        self.machine.head.next_id < new.head.next_id || new.head.version < ClusterVersion::REPORTS
+        self.machine.head.next_id < new.head.next_id || !migrate::stamps_policy(new.head.version)
     }
 
     fn check_store(&self, old: &StoreInfo, new: &MetaMachine) {

@@ -6,7 +6,7 @@ use super::{
 };
 use crate::{
     engine::{Batch, EngineError},
-    types::{ClusterVersion, ReplicaId},
+    types::ReplicaId,
     wire::MemberInfo,
 };
 
@@ -37,10 +37,10 @@ impl MetaMachine {
         Ok(Reply::Done)
     }
 
-    /// Removes a member whose folder may join again, if all builds know that.
+    /// Removes a member whose folder may join again.
     pub(super) fn replace_member(&mut self, id: ReplicaId, batch: &mut Batch) -> Result<Reply, EngineError> {
         let reply = self.remove_member(id, batch)?;
-        if reply == (Reply::Member { changed: true }) && self.version() >= ClusterVersion::RESTORES {
+        if reply == (Reply::Member { changed: true }) {
             self.put(REPLACED_MEMBER, id.0, &id, batch)?;
             self.replaced.insert(id);
         }

@@ -3,8 +3,9 @@
 use super::{MetaMachine, rows::MEMBER};
 use crate::{
     engine::{Batch, EngineError},
+    migrate,
     probe::probe,
-    types::{ClusterVersion, Layout},
+    types::Layout,
     wire::{Knowledge, MemberInfo, Policy, StoreInfo, StoreState},
 };
 
@@ -23,9 +24,9 @@ impl MetaMachine {
         }
     }
 
-    /// Gives the policy a new stamp. An older build takes no id here, and all members must come to the same counter.
+    /// Gives the policy a new stamp.
     pub(super) fn policy_changed(&mut self) {
-        if self.version() >= ClusterVersion::REPORTS {
+        if migrate::stamps_policy(self.version()) {
             self.take_id();
         }
     }
@@ -37,7 +38,7 @@ impl MetaMachine {
             shards: self.shards.values().cloned().collect(),
             members: self.members(),
             version: self.version(),
-            policy: (self.version() >= ClusterVersion::REPORTS).then(|| self.policy()),
+            policy: migrate::stamps_policy(self.version()).then(|| self.policy()),
         }
     }
 

@@ -9,7 +9,7 @@ use super::search::Search;
 use crate::{
     probe::probe,
     prophet::{HeardStore, Prophet},
-    types::{ClusterVersion, Epoch, KeyRange, Layout, Peer, PeerRole, ReplicaId, Shard, ShardId, StoreId},
+    types::{Epoch, KeyRange, Layout, Peer, PeerRole, ReplicaId, Shard, ShardId, StoreId},
     wire::{Leaderless, Recovery, StoreInfo, StoreState},
 };
 
@@ -68,30 +68,30 @@ impl Prophet {
         let (mut plan, mut drafts, mut without_data) = (Plan::default(), Vec::new(), VecDeque::new());
         // The keys of shards that may yet need the rows of an unsplit replica, and the shards without a majority.
         let (mut open, mut outvoted) = (Vec::new(), BTreeSet::new());
-        let (may_merge, mut left) = (meta.version() >= ClusterVersion::RANGES, Left::Led);
+        let mut left = Left::Led;
         for shard in &shards {
             let own = if shard.epoch.losses() > 0 { Left::Lost } else { Left::Led };
-            let before = may_merge.then_some(left);
+            let before = left;
             left = own;
             if self.had_leader(shard.id, search.since) {
                 continue;
             }
             // A replica of a merged shard is in the layout if the other one has gone on without its keys.
-            let is_absorbed = before == Some(Left::Lost) && self.is_evicted(shard) && !self.awaits_restored_rows(shard);
+            let is_absorbed = before == Left::Lost && self.is_evicted(shard) && !self.awaits_restored_rows(shard);
             let is_merged = meta.dropped(shard.id).is_some() || is_absorbed;
             if self.keeps_majority(shard) && !is_refused(shard) && !is_merged {
                 left = Left::Silent;
                 if self.is_unconfirmed(shard.id) {
                     plan.blocked.push((shard.id, "no leader has reported it since Prophet's recovery".into()));
                     open.push(shard.range.clone());
-                } else if before == Some(Left::Lost) {
+                } else if before == Left::Lost {
                     plan.blocked.push((shard.id, "no leader reports it, and a lost shard may have absorbed it".into()));
                 }
                 continue;
             }
             left = Left::Lost;
             outvoted.insert(shard.id);
-            if before == Some(Left::Silent) {
+            if before == Left::Silent {
                 let why =
                     "its majority is lost, and the shard before it, which may have absorbed it, has no leader yet";
                 plan.blocked.push((shard.id, why.into()));
@@ -137,9 +137,6 @@ impl Prophet {
         let members: BTreeSet<_> = kept.flat_map(|shard| &shard.peers).map(|peer| peer.replica).collect();
         let (lagging, mut sources): (Vec<_>, Vec<_>) =
             reports.iter().copied().partition(|(_, replica)| members.contains(&replica.replica));
-        // The stores of an older build take rows only from a replica whose own shard goes on with it.
-        let is_chosen = |replica: &Leaderless| drafts.iter().any(|draft| draft.source == *replica);
-        sources.retain(|(_, replica)| meta.version() >= ClusterVersion::REPORTS || is_chosen(replica));
         sources.extend(heard.iter().flat_map(|(store, heard)| heard.remnants.iter().map(|rows| (*store, rows))));
         let mut empty = Vec::new();
         while let Some(mut shard) = without_data.pop_front() {
@@ -213,8 +210,7 @@ impl Prophet {
         let meta = self.meta()?;
         // The lost replicas may have absorbed the next shard, and with it its counters.
         let next = meta.shard_of(&old.range.end).filter(|_| !old.range.end.is_empty());
-        let next =
-            next.filter(|next| meta.version() >= ClusterVersion::RANGES && next.epoch.losses() > old.epoch.losses());
+        let next = next.filter(|next| next.epoch.losses() > old.epoch.losses());
         let epoch = next.map_or(old.epoch, |next| next.epoch);
         // The losses become the generation of the shard's versions, which a restore may have raised without a loss.
         let epoch = epoch.with_losses_at_least(meta.settings().first_generation).after_loss();

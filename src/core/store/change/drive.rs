@@ -41,9 +41,9 @@ impl Store {
                 self.features.splits.end(shard, refusal, &mut context!(self));
                 continue;
             }
-            let (scanned, can_pin) = (self.features.splits.view_of(shard).unwrap_or(view).clone(), self.can_pin());
+            let scanned = self.features.splits.view_of(shard).unwrap_or(view).clone();
             let rows = (&scanned, range.map_or(&[][..], |range| &range.end), split::SLICE_BYTES.get());
-            let advance = || self.features.splits.advance(shard, view, &mut budget, can_pin, &mut context!(self));
+            let advance = || self.features.splits.advance(shard, view, &mut budget, &mut context!(self));
             match self.readers.try_slice(Slice::Splits, rows, advance).map(Option::flatten) {
                 Ok(Some(command)) => {
                     let token = self.propose(shard, &command, Proposer::Split);

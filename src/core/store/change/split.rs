@@ -323,7 +323,6 @@ impl Splits {
         shard: ShardId,
         view: &View,
         budget: &mut Budget,
-        can_pin: bool,
         cx: &mut Context,
     ) -> Result<Option<Command>, EngineError> {
         let led = cx.replicas.group(shard).filter(|group| group.leads()).and_then(Group::machine);
@@ -339,7 +338,7 @@ impl Splits {
             return Ok(Some(command));
         }
         self.search(shard, view, budget, cx)?;
-        self.count(shard, view, budget, can_pin, cx)
+        self.count(shard, view, budget, cx)
     }
 
     /// Finds the boundary, and asks Prophet for ids.
@@ -391,7 +390,6 @@ impl Splits {
         shard: ShardId,
         view: &View,
         budget: &mut Budget,
-        can_pin: bool,
         cx: &mut Context,
     ) -> Result<Option<Command>, EngineError> {
         let Some(job) = self.jobs.get_mut(&shard) else { return Ok(None) };
@@ -413,7 +411,7 @@ impl Splits {
         let (left, epoch, (new, replicas)) = (scan.sums.minus(*changed), job.epoch, ids.clone());
         planted!(CountChangesTwice, let left = scan.sums);
         (job.stage, job.since) = (Stage::Splitting(new), cx.now);
-        let is_pinned = job.pins && can_pin;
+        let is_pinned = job.pins;
         cx.out.facts.push(Fact::SplitProposed { shard });
         Ok(Some(Command::Split { epoch, shard: new, replicas, left, is_pinned }))
     }

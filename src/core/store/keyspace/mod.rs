@@ -24,7 +24,7 @@ use crate::{
     log, planted,
     probe::probe,
     store::readers::job::Slice,
-    types::{ClusterVersion, Fact, KeyRange, ReplicaId, ShardId},
+    types::{Fact, KeyRange, ReplicaId, ShardId},
     wire::{Leaderless, ServedKeys},
 };
 
@@ -144,7 +144,6 @@ impl Store {
     /// The one way for readable rows to lose their replica. Those of the keys in `copied` have another copy, and become
     /// garbage. All others are kept.
     pub(super) fn give_up_rows(&mut self, rows: &Remnant, copied: Option<&KeyRange>, batch: &mut Batch) {
-        let copied = if self.keeps_remnants() { copied } else { Some(rows.range()) };
         planted!(RemoveUnprovenKeys, let copied = Some(rows.range()));
         self.keep_rows(rows, copied, batch);
         if let Some(range) = copied.and_then(|copied| copied.shared_with(rows.range())) {
@@ -161,11 +160,6 @@ impl Store {
             self.keys.remnants.add(rows.part(range), batch);
             self.due.store_heartbeat = self.now;
         }
-    }
-
-    /// An older build would take the rows of a remnant for garbage, or for those of a new shard.
-    pub(super) fn keeps_remnants(&self) -> bool {
-        self.cluster_version >= ClusterVersion::REMNANTS
     }
 
     /// Drops the parts of remnants whose keys are served.

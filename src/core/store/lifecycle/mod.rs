@@ -77,7 +77,7 @@ impl Store {
                     // The boundaries of a cluster's first shards are those of `initial-split-keys`.
                     let is_pinned = shard.epoch == Epoch::FIRST && !shard.range.start.is_empty();
                     let machine = match KvMachine::first(shard.clone()) {
-                        machine if is_pinned && self.can_pin() => machine.pinned(),
+                        machine if is_pinned => machine.pinned(),
                         machine => machine,
                     };
                     Group::write_first(shard.id, replica, &shard.peers, &machine, batch)?;

@@ -23,7 +23,7 @@ use crate::{
         lifecycle::replica::{Installing, State},
         readers::job::Slice,
     },
-    types::{ClusterVersion, Fact, KeyRange, ReplicaId, ShardId},
+    types::{Fact, KeyRange, ReplicaId, ShardId},
     wire::{SnapshotAck, SnapshotChunk, SnapshotState, decode},
 };
 
@@ -168,18 +168,13 @@ impl Store {
     /// The replica of `shard` is about to skip a split, and to have only the keys in `range`. The snapshot is no copy of
     /// its other rows.
     fn spare_other_half(&mut self, shard: ShardId, range: &KeyRange, batch: &mut Batch) {
-        let may_spare = self.cluster_version >= ClusterVersion::REPAIRS && !self.is_disk_full();
         // An earlier mark leaves these rows to its sweep as well, which has to begin anew.
-        if may_spare || self.keeps_remnants() || self.keys.garbage.has_spared(shard) {
-            probe!(Snapshots, "a replica that skips a split spares the rows of the other half");
-            self.keys.garbage.spare(shard, self.config.group.election_ticks as u64, batch);
-        }
+        probe!(Snapshots, "a replica that skips a split spares the rows of the other half");
+        self.keys.garbage.spare(shard, self.config.group.election_ticks as u64, batch);
         planted!(SweepSkippedHalf, return);
-        if self.keeps_remnants() {
-            let group = self.replicas.group(shard).expect("it has just judged the snapshot");
-            let rows = Remnant::new(group, group.machine().expect("only a replica with data skips a split"));
-            self.keep_rows(&rows, Some(range), batch);
-        }
+        let group = self.replicas.group(shard).expect("it has just judged the snapshot");
+        let rows = Remnant::new(group, group.machine().expect("only a replica with data skips a split"));
+        self.keep_rows(&rows, Some(range), batch);
     }
 
     /// Continues all installations. If all rows of one are in place, raft gets its snapshot in this turn.

@@ -34,22 +34,21 @@ impl<E: Env> RecoveryCoordinator<E> {
         RecoveryCoordinator { router }
     }
 
-    /// The result of giving up the stores that `lost` names, by their nodes' names or by their numbers. `None` in a
-    /// cluster with older builds.
-    pub fn preview<'a>(&'a self, lost: &'a [String]) -> BoxFuture<'a, Result<Option<Preview>, Error>> {
+    /// The result of giving up the stores that `lost` names, by their nodes' names or by their numbers.
+    pub fn preview<'a>(&'a self, lost: &'a [String]) -> BoxFuture<'a, Result<Preview, Error>> {
         Box::pin(async move {
             planted!(PreviewAlone, {
                 let own = self.router.known().0;
-                let Some(mut census) = poll::census(&self.router).await? else { return Ok(None) };
+                let mut census = poll::census(&self.router).await?;
                 let led = poll::ask_stores(&self.router, &mut census).await;
                 census.knowledge.shards = own.into_iter().map(|route| route.shard).collect();
-                return Ok(Some(Preview::new(&census, led, lost)));
+                return Ok(Preview::new(&census, led, lost));
             });
-            let Some(mut census) = poll::census(&self.router).await? else { return Ok(None) };
+            let mut census = poll::census(&self.router).await?;
             let led = poll::ask_stores(&self.router, &mut census).await;
             let mut preview = Preview::new(&census, led, lost);
             preview.locked = locks::find(&self.router, census.knowledge.version, &preview).await;
-            Ok(Some(preview))
+            Ok(preview)
         })
     }
 
@@ -72,10 +71,7 @@ impl<E: Env> RecoveryCoordinator<E> {
             }
             answers?;
             let census = census?;
-            let mut left = match &census {
-                Some(census) => checked_members(census, lost, stores)?,
-                None => self.router.address_book().members.clone(),
-            };
+            let mut left = checked_members(&census, lost, stores)?;
             left.retain(|member| !lost.contains(&member.name));
             let mut longest = None;
             for member in &left {
@@ -88,7 +84,7 @@ impl<E: Env> RecoveryCoordinator<E> {
                     }
                     Ok(ProphetReply::Later(why)) => why,
                     // It was removed from Prophet, and its node is a store only.
-                    Ok(_) if census.as_ref().is_some_and(|census| census.has_answered(member.node)) => continue,
+                    Ok(_) if census.has_answered(member.node) => continue,
                     Ok(_) => "it is no member of Prophet yet".into(),
                     Err(()) => "it does not answer; start it, or give it up as well".into(),
                 };
@@ -97,12 +93,7 @@ impl<E: Env> RecoveryCoordinator<E> {
             let Some((_, survivor)) = longest else {
                 return Err(Error::invalid("no member of Prophet would be left, and without one nothing can go on"));
             };
-            let request = match census {
-                Some(census) => {
-                    ProphetRequest::CatchUpAndGoOn { lost: lost.to_vec(), knowledge: Box::new(census.knowledge) }
-                }
-                None => ProphetRequest::GoOnAlone(lost.to_vec()),
-            };
+            let request = ProphetRequest::CatchUpAndGoOn { lost: lost.to_vec(), knowledge: Box::new(census.knowledge) };
             match self.ask_member(survivor, request).await {
                 Ok(ProphetReply::Accepted) => Ok(()),
                 Ok(ProphetReply::Later(why)) => Err(Error::new(Cause::NoProphet, format!("{}: {why}", survivor.name))),

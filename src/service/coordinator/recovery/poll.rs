@@ -9,8 +9,8 @@ use super::census::Census;
 use crate::{
     env::{Channel, Env},
     error::{Cause, Error},
-    router::{AddressBook, Router},
-    types::{ClusterVersion, KeyRange, ShardId, StoreId},
+    router::Router,
+    types::{KeyRange, ShardId, StoreId},
     wire::{DiskReply, DiskRequest, ProphetRequest, Request, Response, StoreInfo, StoreState},
 };
 
@@ -19,20 +19,12 @@ const PATIENCE: Duration = Duration::from_millis(1500);
 /// The time for a node that has answered before, if it runs at all.
 const BRIEFLY: Duration = Duration::from_millis(500);
 
-/// Whether all builds know the requests of a census. This node may have missed the last step to that version, but
-/// not the one before, in which the folders get it.
-fn may_take_census(address_book: &AddressBook) -> bool {
-    let in_use = || address_book.stores.values().filter(|store| !store.state.is_gone());
-    let is_rising = in_use().all(|store| store.build >= ClusterVersion::REPORTS)
-        && in_use().any(|store| store.folder >= ClusterVersion::REPORTS);
-    address_book.version >= ClusterVersion::REPORTS || is_rising
-}
-
-/// Takes a census. `None` in a cluster with older builds.
-pub(super) fn census<E: Env>(router: &Router<E>) -> BoxFuture<'_, Result<Option<Census>, Error>> {
+/// Takes a census.
+pub(super) fn census<E: Env>(router: &Router<E>) -> BoxFuture<'_, Result<Census, Error>> {
     Box::pin(async move {
-        if !may_take_census(&router.address_book()) {
-            return Ok(None);
+        // A new node that knows no store would find that nobody is left.
+        if router.store_addresses().is_empty() {
+            router.demand_registered()?;
         }
         let mut census = Census::default();
         let mut stores = vec![router.rpc().own_address().to_owned()];
@@ -50,7 +42,7 @@ pub(super) fn census<E: Env>(router: &Router<E>) -> BoxFuture<'_, Result<Option<
         }
         // An administrator may have to name a store that this node has not heard of.
         router.address_book().learn(census.knowledge.stores.clone(), Vec::new());
-        census.finish().map(Some).map_err(|why| Error::new(Cause::NoProphet, why))
+        census.finish().map_err(|why| Error::new(Cause::NoProphet, why))
     })
 }
 
@@ -75,8 +67,7 @@ pub(super) fn ask_stores<'a, E: Env>(
 
 /// See [`Census::remnants`].
 async fn ask_for_remnants<E: Env>(router: &Router<E>, census: &Census) -> Vec<(StoreId, KeyRange)> {
-    let may_ask = census.knowledge.version >= ClusterVersion::REMNANTS;
-    let stores = census.knowledge.stores.iter().filter(|store| may_ask && census.replicas.contains_key(&store.id));
+    let stores = census.knowledge.stores.iter().filter(|store| census.replicas.contains_key(&store.id));
     let answers = stores.map(async |store| {
         let request = Request::Disk(DiskRequest::Remnants);
         match router.rpc().call(Channel::Client, &store.client_address, request, PATIENCE).await {
@@ -91,16 +82,17 @@ async fn ask_for_remnants<E: Env>(router: &Router<E>, census: &Census) -> Vec<(S
 
 /// See [`Census::files_aside`].
 async fn ask_for_files_aside<E: Env>(router: &Router<E>, census: &Census) -> BTreeSet<StoreId> {
-    let may_ask = census.knowledge.version >= ClusterVersion::REPAIRS;
     let is_missing =
         |store: &&StoreInfo| store.state != StoreState::Removed && !census.replicas.contains_key(&store.id);
-    let answers = census.knowledge.stores.iter().filter(is_missing).filter(|_| may_ask).map(async |store| match router
-        .rpc()
-        .call(Channel::Client, &store.client_address, Request::Disk(DiskRequest::Report), BRIEFLY)
-        .await
-    {
-        Ok(Response::Disk(DiskReply::Report(report))) if report.has_files_aside => Some(store.id),
-        _ => None,
+    let answers = census.knowledge.stores.iter().filter(is_missing).map(async |store| {
+        match router
+            .rpc()
+            .call(Channel::Client, &store.client_address, Request::Disk(DiskRequest::Report), BRIEFLY)
+            .await
+        {
+            Ok(Response::Disk(DiskReply::Report(report))) if report.has_files_aside => Some(store.id),
+            _ => None,
+        }
     });
     join_all(answers).await.into_iter().flatten().collect()
 }

@@ -6,11 +6,8 @@
 
 use bytes::{Buf, BytesMut};
 
-use super::hello::{Hello, MAGIC, PROTOCOL, Refusal};
-use crate::{
-    types::ClusterVersion,
-    wire::{Body, Envelope, Goodbye, decode, encode, encode_into, encoded_bytes},
-};
+use super::hello::{Hello, MAGIC, Refusal, check_protocol};
+use crate::wire::{Body, Envelope, Goodbye, decode, encode, encode_into, encoded_bytes};
 
 const HEADER_BYTES: usize = 8;
 
@@ -26,7 +23,6 @@ const REASON_BYTES_MAX: usize = 512;
 const HELLO: u8 = 1;
 const ENVELOPE: u8 = 2;
 const REFUSAL: u8 = 3;
-/// Since [`ClusterVersion::CAUSES`].
 const GOODBYE: u8 = 4;
 
 /// A frame, decoded.
@@ -60,14 +56,9 @@ pub fn put_refusal(out: &mut Vec<u8>, why: &str) {
     put(out, REFUSAL, &why.as_bytes()[..why.floor_char_boundary(REASON_BYTES_MAX)]);
 }
 
-/// Appends a goodbye. In a cluster with an older `version` it is the text of a refusal, which a build without goodbyes
-/// takes for any other end of the connection.
-pub fn put_goodbye(out: &mut Vec<u8>, goodbye: Goodbye, version: ClusterVersion) {
-    if version >= ClusterVersion::CAUSES {
-        put(out, GOODBYE, &encode(&goodbye));
-    } else {
-        put_refusal(out, &goodbye.to_string());
-    }
+/// Appends a goodbye.
+pub fn put_goodbye(out: &mut Vec<u8>, goodbye: Goodbye) {
+    put(out, GOODBYE, &encode(&goodbye));
 }
 
 /// Bytes of a body's encoding, counted without encoding it.
@@ -130,10 +121,7 @@ fn read(payload: &[u8]) -> Result<Frame, Refusal> {
     match payload.split_first() {
         Some((&HELLO, content)) => read_hello(content).map(Frame::Hello),
         Some((&ENVELOPE, content)) => decode(content).map(Frame::Envelope).map_err(malformed),
-        Some((&REFUSAL, content)) => {
-            let why = String::from_utf8_lossy(content).into_owned();
-            Ok(Goodbye::parse(&why).map_or(Frame::Refusal(why), Frame::Goodbye))
-        }
+        Some((&REFUSAL, content)) => Ok(Frame::Refusal(String::from_utf8_lossy(content).into_owned())),
         Some((&GOODBYE, content)) => decode(content).map(Frame::Goodbye).map_err(malformed),
         Some((kind, _)) => Err(Refusal::Malformed(format!("no frame is of kind {kind}"))),
         None => Err(Refusal::Malformed("a frame without a kind".into())),
@@ -144,10 +132,8 @@ fn read_hello(content: &[u8]) -> Result<Hello, Refusal> {
     let content = content.strip_prefix(&MAGIC).ok_or(Refusal::NotAPeer)?;
     let (protocol, content) = content.split_first_chunk().ok_or(Refusal::NotAPeer)?;
     let theirs = u32::from_le_bytes(*protocol);
-    if theirs != PROTOCOL {
-        // The rest of the frame has a layout of that version.
-        return Err(Refusal::Protocol { theirs });
-    }
+    // The rest of the frame has the layout of that protocol.
+    check_protocol(theirs)?;
     let (identity, channel) = decode(content).map_err(malformed)?;
     Ok(Hello { protocol: theirs, identity, channel })
 }

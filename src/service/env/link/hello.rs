@@ -4,21 +4,35 @@
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    env::{Channel, Identity},
-    types::{ClusterId, Incarnation, NodeToken},
+    env::{Channel, Identity, SharedIdentity},
+    types::{ClusterId, ClusterVersion, Incarnation, NodeToken},
     wire,
 };
 
 /// The first bytes of every hello.
 pub(super) const MAGIC: [u8; 8] = *b"MATRIXKV";
 
-/// Two nodes must agree on this: the version of the link in the upper part, and that of the messages in the lower.
-pub const PROTOCOL: u32 = (1 << 8) | wire::VERSION as u32;
+/// The protocol of a usual hello. Releases up to 0.1.7 send it, and refuse any other.
+pub const PROTOCOL: u32 = protocol(ClusterVersion::FIRST);
+
+/// The protocol of a node that shuts older builds out. Those can send no envelope before they have accepted a hello.
+const PROTOCOL_AFTER_MIGRATION: u32 = protocol(ClusterVersion::OLDEST);
+
+/// The cluster version that the other side must know is in the upper part, and the version of the messages in the lower.
+const fn protocol(needed: ClusterVersion) -> u32 {
+    ((needed.0 as u32) << 8) | wire::VERSION as u32
+}
+
+/// Fails unless this build can talk to a node whose hello has the protocol `theirs`.
+pub(super) fn check_protocol(theirs: u32) -> Result<(), Refusal> {
+    let mut known = (ClusterVersion::FIRST.0..=ClusterVersion::BUILD.0).map(ClusterVersion).map(protocol);
+    if known.any(|protocol| protocol == theirs) { Ok(()) } else { Err(Refusal::Protocol { theirs }) }
+}
 
 /// The first frame of each side.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Hello {
-    /// [`PROTOCOL`] of the sender.
+    /// The protocol of the sender, usually [`PROTOCOL`].
     pub protocol: u32,
     /// The sender.
     pub identity: Identity,
@@ -30,6 +44,12 @@ impl Hello {
     /// The hello of this build.
     pub fn new(identity: Identity, channel: Channel) -> Self {
         Self { protocol: PROTOCOL, identity, channel }
+    }
+
+    /// The present hello of this node.
+    pub fn of(own: &SharedIdentity, channel: Channel) -> Self {
+        let protocol = if own.shuts_out_old_builds() { PROTOCOL_AFTER_MIGRATION } else { PROTOCOL };
+        Self { protocol, identity: own.get(), channel }
     }
 
     /// Whether the same node may send this after `before`: it may learn its cluster and its store, each once.
@@ -81,9 +101,7 @@ pub enum Refusal {
 /// Decides whether a node may use a socket for `channels`.
 pub fn judge(ours: &Identity, theirs: &Hello, channels: &[Channel]) -> Result<(), Refusal> {
     let Hello { protocol, identity, channel } = theirs;
-    if *protocol != PROTOCOL {
-        return Err(Refusal::Protocol { theirs: *protocol });
-    }
+    check_protocol(*protocol)?;
     if identity.node.is_none() || identity.incarnation.is_none() {
         return Err(Refusal::Nameless);
     }

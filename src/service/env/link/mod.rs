@@ -116,9 +116,7 @@ impl Link {
             Some(Frame::Envelope(envelope)) => {
                 let peer = self.peer.as_ref().ok_or(Refusal::NoHello)?;
                 let sender = check(ours, &peer.identity, &envelope)?;
-                let mut body = envelope.body;
-                body.recover_causes();
-                Ok(Some(Event::Envelope(sender, body)))
+                Ok(Some(Event::Envelope(sender, envelope.body)))
             }
         }
     }

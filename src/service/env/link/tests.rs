@@ -255,13 +255,9 @@ fn the_hello_decides_whether_a_peer_is_accepted() {
 }
 
 #[test]
-fn a_goodbye_arrives_in_the_form_of_either_version() {
-    use crate::{types::ClusterVersion, wire::Goodbye};
-    let goodbye = Goodbye { last_taken: 12 };
-    for (version, is_sentence) in [(ClusterVersion::RESTORES, true), (ClusterVersion::CAUSES, false)] {
-        let mut bytes = Vec::new();
-        frame::put_goodbye(&mut bytes, goodbye, version);
-        assert_eq!(bytes.ends_with(b"\x03it stops, and the last envelope that it took is 12"), is_sentence);
-        assert_eq!(hear(&mut link(), [bytes.as_slice()]), (vec![], Some(Verdict::Left(goodbye))));
-    }
+fn a_goodbye_arrives() {
+    let goodbye = crate::wire::Goodbye { last_taken: 12 };
+    let mut bytes = Vec::new();
+    frame::put_goodbye(&mut bytes, goodbye);
+    assert_eq!(hear(&mut link(), [bytes.as_slice()]), (vec![], Some(Verdict::Left(goodbye))));
 }

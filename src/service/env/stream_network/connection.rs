@@ -83,7 +83,7 @@ impl<E: Env> Connection<E> {
     /// Sends a hello on a stream that this node dialled for `channel`, and waits for the answer.
     pub(super) async fn dialled(shared: &Shared<E>, stream: E::Stream, channel: Channel) -> Result<Self, End> {
         let (mut reader, stream) = tokio::io::split(stream);
-        let mut writer = Writer::new(stream, Hello::new(shared.identity.get(), channel));
+        let mut writer = Writer::new(stream, Hello::of(&shared.identity, channel));
         let mut link = Link::new(&[channel], shared.limits.frame_bytes_max);
         let hear = async {
             writer.send_hello().await?;
@@ -97,11 +97,11 @@ impl<E: Env> Connection<E> {
     pub(super) async fn accepted(shared: &Shared<E>, stream: E::Stream, channels: &[Channel]) -> Result<Self, End> {
         let (mut reader, stream) = tokio::io::split(stream);
         // The other side chooses the channel, so this hello is not sent before that.
-        let mut writer = Writer::new(stream, Hello::new(shared.identity.get(), Channel::Raft));
+        let mut writer = Writer::new(stream, Hello::of(&shared.identity, Channel::Raft));
         let mut link = Link::new(channels, shared.limits.frame_bytes_max);
         let hear = async {
             let (peer, channel) = hear_hello(shared, &mut reader, &mut link).await?;
-            writer.hello = Hello::new(shared.identity.get(), channel);
+            writer.hello = Hello::of(&shared.identity, channel);
             writer.send_hello().await?;
             Ok(peer)
         };
@@ -286,7 +286,7 @@ impl<E: Env> Writer<E> {
             let bodies = outbox.take(WRITE_BYTES.get() as u64);
             if bodies.is_empty() && outbox.is_hung_up() {
                 if let Some(goodbye) = writes.goodbye() {
-                    frame::put_goodbye(&mut self.frames, goodbye, shared.identity.version());
+                    frame::put_goodbye(&mut self.frames, goodbye);
                     let _ = self.write().await;
                 }
                 // The other side closes too when it reads the end, and so the reader ends.
@@ -300,11 +300,12 @@ impl<E: Env> Writer<E> {
         }
     }
 
-    /// Encodes `bodies`, after another hello if this node has learnt its cluster or store.
+    /// Encodes `bodies`, after another hello if this node has learnt its cluster or store, or of an older build.
     fn put(&mut self, shared: &Shared<E>, peer: Identity, bodies: Vec<Body>, writes: &Writes) {
-        let (ours, durable) = (shared.identity.get(), shared.identity.durable());
-        if ours != self.hello.identity {
-            self.hello.identity = ours;
+        let hello = Hello::of(&shared.identity, self.hello.channel);
+        let (ours, durable) = (hello.identity, shared.identity.durable());
+        if hello != self.hello {
+            self.hello = hello;
             link::put_hello(&mut self.frames, &self.hello);
         }
         for body in bodies {

@@ -105,7 +105,7 @@ impl<E: Env> Peer<E> {
 
     fn note_failure(&self, end: &End) {
         let why = match end {
-            End::Verdict(_, verdict) => verdict.to_string(),
+            End::Verdict(_, verdict) => self.shared.explain(verdict),
             End::Broken(why) => why.clone(),
         };
         lock(&self.shared.failures).failed(self.shared.env.now(), self.channel, &self.address, why);

@@ -55,7 +55,7 @@ use super::{
 };
 use crate::{
     log,
-    types::{CallId, ClusterId, ClusterVersion, NodeToken},
+    types::{CallId, ClusterId, FULL_STOP, NodeToken},
     wire::Body,
 };
 use outbox::Outbox;
@@ -146,9 +146,7 @@ impl<E: Env> Network for StreamNetwork<E> {
     }
 
     fn reply(&self, via: &Via, mut body: Body) {
-        let version = self.shared.identity.version();
-        body.fit_causes_to(version);
-        if E::BUGGIFY && version >= ClusterVersion::CAUSES {
+        if E::BUGGIFY {
             reworded::at_site::<E>(&mut body);
         }
         match via {
@@ -243,8 +241,16 @@ impl<E: Env> Shared<E> {
 
     /// Reports a refusal by either side.
     async fn report_refused(&self, peer: Option<Identity>, address: &str, channels: &[Channel], verdict: &Verdict) {
-        let (address, channels, why) = (address.to_owned(), channels.to_vec(), verdict.to_string());
+        let (address, channels, why) = (address.to_owned(), channels.to_vec(), self.explain(verdict));
         self.report(NetworkEvent::Refused { peer, address, channels, why }).await;
+    }
+
+    /// The `verdict` in words. An older build knows no remedy for the hello that it refuses, so this side adds it.
+    fn explain(&self, verdict: &Verdict) -> String {
+        if matches!(verdict, Verdict::Refused(_)) && self.identity.shuts_out_old_builds() {
+            return format!("{verdict}. If that node runs a release before 0.1.7, {FULL_STOP}");
+        }
+        verdict.to_string()
     }
 }
 

@@ -1,4 +1,4 @@
-//! From cluster version 17 on the text of a refusal is only for people, so a later build may word it in any way. The
+//! The text of a refusal is only for people, so a later build may word it in any way. The
 //! simulator scrambles those texts, and a decision that still reads one goes wrong.
 
 use crate::{

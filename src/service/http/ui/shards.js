@@ -3,7 +3,7 @@ const BLOCKS_MAX = 100;
 const ROWS_IN_PAGE = 15;
 let shards = []; // in the order of their keys
 let sizes = {}; // by the number of the shard; a shard whose leader has not answered has none
-let loads = null; // requests a second, by the number of the shard; null in a cluster with older builds
+let loads = null; // requests a second, by the number of the shard; null until the first report
 const list = { order: "keys", page: 0 };
 
 function sortShards(answer) {

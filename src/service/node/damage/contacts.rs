@@ -12,7 +12,6 @@ use crate::{
         context::Context,
         data::damaged_files::{Contacts, DamagedFiles},
     },
-    types::ClusterVersion,
 };
 
 pub(in crate::node) async fn keep<E: Env>(context: Arc<Context<E>>) -> Result<(), NodeError> {
@@ -47,7 +46,7 @@ fn contacts<E: Env>(context: &Context<E>) -> Contacts {
 /// Whether the cluster is built to survive the loss of this node; `None` while that is not known.
 fn can_be_refilled<E: Env>(context: &Context<E>) -> Option<bool> {
     let (book, own) = (context.address_book(), context.identity.get().node);
-    let replicas = book.settings.as_ref().filter(|_| book.version >= ClusterVersion::REPAIRS)?.max_replicas;
+    let replicas = book.settings.as_ref()?.max_replicas;
     let stores = book.stores.values().filter(|store| !store.state.is_gone()).count();
     let voters = || book.members.iter().filter(|member| member.voter);
     let can_spare_member = voters().count() >= REDUNDANT || voters().all(|member| member.node != own);

@@ -22,7 +22,7 @@ use crate::{
             folder::{self, Folder},
         },
     },
-    planted, released,
+    planted,
     router::Router,
     types::{ClusterId, ClusterVersion, StoreId},
 };
@@ -245,7 +245,7 @@ pub(in crate::node) fn failure<E: Env>(
         (NodeError::Disk(_), Some(EngineError::BadFile(fault, read))) => (fault, read),
         (error, _) => return Err(error),
     };
-    let line = FileFault { line: released::sentences::damage_line(fault, &why), fault, is_zeroed, shard };
+    let line = FileFault { line: why.clone(), fault, is_zeroed, shard };
     Ok(Event::Failed { fault, line, why })
 }
 

@@ -25,7 +25,7 @@ use crate::{
     probe::probe,
     shard::readable_version,
     store::{self, Damaged, StoredReplica, arriving_ranges, stored_replicas},
-    types::{ClusterVersion, DiskFact, Epoch, Fact, Instant, KeyRange, ShardId, StoreId, brief},
+    types::{DiskFact, Epoch, Fact, Instant, KeyRange, ShardId, StoreId, brief},
     wire::{DiskReply, DiskRequest, Edit, Fate, Op, Request, Response, StoreState, When, Write, decode, encode},
 };
 
@@ -97,9 +97,8 @@ pub(in crate::node) async fn run<E: Env>(
     loop {
         let due = repairer.take_due();
         let is_busy = due.len() == SOUGHT_AT_ONCE;
-        // The peers may take seconds to answer, and the store must not split at new damage meanwhile. In a cluster without
-        // repairs the store would quarantine the replica, before this node has tried its own copies.
-        if !is_busy && context.router.knows(ClusterVersion::REPAIRS) {
+        // The peers may take seconds to answer, and the store must not split at new damage meanwhile.
+        if !is_busy {
             repairer.publish().await?;
         }
         repairer.seek(due).await?;
@@ -198,7 +197,7 @@ impl<E: Env> Repairer<E> {
         }
         let owner = owners.of(&value.key);
         let mut fate = Fate::Sought;
-        if let Some(owner) = owner.filter(|_| self.context.router.knows(ClusterVersion::REPAIRS)) {
+        if let Some(owner) = owner {
             let own = self.context.identity.get().store;
             let others: Vec<_> =
                 owner.shard.peers.iter().map(|peer| peer.store).filter(|store| *store != own).collect();
@@ -249,10 +248,8 @@ impl<E: Env> Repairer<E> {
                 }
             }
         }
-        // It stays listed until its replica can ask the peers, so that no verification passes meanwhile. Without repairs
-        // the store has to hear of it anew by then, to quarantine that replica.
-        let is_arriving = self.context.router.knows(ClusterVersion::REPAIRS)
-            && owners.arriving.iter().any(|range| range.contains(&value.key));
+        // It stays listed until its replica can ask the peers, so that no verification passes meanwhile.
+        let is_arriving = owners.arriving.iter().any(|range| range.contains(&value.key));
         probe!(Damage, is_arriving, "a damaged value waits for the rest of its snapshot");
         let (engine, damaged) = (self.context.engine.clone(), value.clone());
         let is_needed = owner.is_some() || is_arriving;
@@ -340,7 +337,7 @@ impl<E: Env> Repairer<E> {
             (report.damaged, report.keys) = (all.len() as u64, keys);
         }
         self.sent = self.store.send(store::Input::Damage(all.clone())).then_some(all);
-        if saved != self.saved && self.context.router.knows(ClusterVersion::REPAIRS) {
+        if saved != self.saved {
             put(&self.context.env, &self.context.engine, SAVED, encode(&saved)).await?;
             self.saved = saved;
         }

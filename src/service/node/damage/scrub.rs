@@ -23,7 +23,6 @@ use crate::{
     probe::probe,
     store::{self, Scrub, Scrubbed},
     threshold::{Threshold, threshold},
-    types::ClusterVersion,
     wire::{Verification, decode, encode},
 };
 
@@ -95,7 +94,7 @@ pub(in crate::node) async fn run<E: Env>(
             (position, is_saved) = (scrubber.read_next(position.from, interval).await?, false);
         }
         let is_far = position.due > context.env.unix_time() + SAVED_AFTER;
-        if !is_saved && is_far && context.router.knows(ClusterVersion::REPAIRS) {
+        if !is_saved && is_far {
             put(&context.env, &context.engine, SAVED, encode(&position)).await?;
             is_saved = true;
         }

@@ -73,7 +73,7 @@ pub async fn take_back<E: Env>(
     let prophet = open(reader, &path(PROPHET_FILE)).map_err(not_whole)?;
     let (record, book, ..) = folder::read(&engine).map_err(|error| not_whole(text(error)))?;
     let last = record.as_ref().map(|record| record.incarnation).unwrap_or_default();
-    refusal::check(config, book.version, refusal::saved(config, &book, last)).map_err(text)?;
+    refusal::check(config, refusal::saved(config, &book, last)).map_err(text)?;
     let mut record = folder::admit(env, config, ClusterVersion::BUILD, record).map_err(text)?;
     if matches!(record.membership, Membership::Member(_)) && prophet.is_none() {
         return Err(not_whole(missing(PROPHET_FILE)));

@@ -234,7 +234,7 @@ impl<D: Disk> DamagedFiles<D> {
         for number in self.numbers_aside()? {
             if self.contacts_aside(number).is_some_and(|contacts| contacts.cluster == proof.cluster) {
                 probe!(Refills, "a node removes its damaged files after it is refilled");
-                log::info!(target: "matrixkv::node::aside", "all data are verified: the damaged files that were set aside are removed");
+                log::info!("all data are verified: the damaged files that were set aside are removed");
                 self.remove_set(number).await?;
             }
         }

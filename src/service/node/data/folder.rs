@@ -17,7 +17,7 @@ use crate::{
         format6::{self, Content, Part},
     },
     env::{Disk, Env, Identity, Lock, SharedIdentity, SharedLock},
-    log,
+    log, migrate,
     node::NodeError,
     planted,
     restore::RestoreRecord,
@@ -142,8 +142,30 @@ impl Folder {
         let mut record = admit(env, config, build, record)?;
         record.begin_version(&engine, prophet.as_ref());
         let mut folder = Folder { engine, prophet, record, address_book, policy, is_forming, restores, refusal, users };
+        // The new version shares the batch of the new incarnation. A batch before it would let an old copy that crashes
+        // in between pass for a later state of the folder.
+        folder.raise_version();
         folder.save(env).await?;
+        // After the record, so that an older build refuses the folder by its version.
+        let (engine, disk, path) = (folder.engine.clone(), env.disk().clone(), config.dir_data.join(STORE_FILE));
+        env.disk().offload(move || migrate::raise_format(&engine, &disk, &path)).await?;
         Ok(folder)
+    }
+
+    /// Gives the folder of an older release the oldest version of this build. A folder without a store gets its version
+    /// when it registers.
+    fn raise_version(&mut self) {
+        if self.record.store.is_none() {
+            return;
+        }
+        if migrate::is_old(self.record.version) {
+            log::info!(
+                "migrating the data folder from {}: no older build opens it from now on, and all nodes must run this build",
+                self.record.version
+            );
+        }
+        self.record.version = migrate::raised(self.record.version);
+        self.address_book.version = migrate::raised(self.address_book.version);
     }
 
     /// Makes the record durable.
@@ -153,21 +175,18 @@ impl Folder {
         put(env, &self.engine, RECORD, encode(&self.record)).await
     }
 
-    /// The users of the cluster, as Prophet sent them last. A cluster of an older version has none.
+    /// The users of the cluster, as Prophet sent them last.
     pub fn known_users(&self) -> Option<Vec<User>> {
         planted!(ForgetUsers, return Some(Vec::new()));
-        let had_none = !self.record.store.is_none() && self.address_book.version < ClusterVersion::USERS;
-        self.users.clone().or(had_none.then(Vec::new))
+        self.users.clone()
     }
 
     /// Admission for this run, with the memory of the last one.
     pub fn admission(&self, config: &Config) -> Admission {
-        let last_run = self.address_book.stores.get(&self.record.store);
         let own = OwnFolder {
             node: self.record.node,
             versions: self.record.versions.clone(),
             disowned: config.disown_incarnation,
-            follows_older_build: last_run.is_some_and(|store| store.true_build() < ClusterVersion::ADMISSION),
         };
         Admission::new(own, &self.address_book.versions, self.refusal)
     }
@@ -177,7 +196,7 @@ impl Folder {
         let engines = [Some(&self.engine), self.prophet.as_ref()];
         let durable = engines.into_iter().flatten().map(Engine::durable).collect();
         let identity = SharedIdentity::with_durable(Identity { cluster, node, store, incarnation }, durable);
-        identity.learn_version(self.address_book.version);
+        identity.shut_out_old_builds(migrate::must_shut_out_old_builds(self.address_book.stores.values()));
         identity
     }
 }
@@ -200,12 +219,19 @@ fn check_refusal(
 ) -> Result<Option<Refusal>, NodeError> {
     let Some(record) = record else { return Ok(None) };
     let saved = refusal::saved(config, book, record.incarnation);
-    if new_restore(config, restores).is_none() || record.store.is_none() {
-        refusal::check(config, book.version, saved)?;
-    } else if record.version < ClusterVersion::RESTORES {
-        return Err(refusal::too_old_to_restore(config, record.version));
+    let is_restore = new_restore(config, restores).is_some();
+    if !record.store.is_none() {
+        check_migration(config, record.version, is_restore)?;
+    }
+    if !is_restore || record.store.is_none() {
+        refusal::check(config, saved)?;
     }
     Ok(saved)
+}
+
+fn check_migration(config: &Config, version: ClusterVersion, is_restore: bool) -> Result<(), NodeError> {
+    migrate::check_start(config, version, is_restore)
+        .map_err(|why| NodeError::Start(format!("dir-data = {:?}: {why}", config.dir_data.display().to_string())))
 }
 
 /// Frees the space that was reserved for a start, if the disk has no other.
@@ -219,19 +245,19 @@ async fn open_engine<E: Env>(
     config: &Config,
     name: &'static str,
     lock: SharedLock,
-) -> Result<Engine, EngineError> {
+) -> Result<Engine, NodeError> {
     match open_current(env, config, name, lock.clone()).await {
-        Err(EngineError::Format { found: format6::FORMAT, .. }) => migrate(env, config, lock.clone()).await?,
-        opened => return opened,
+        Err(EngineError::Format { found: format6::FORMAT, .. }) => {}
+        opened => return Ok(opened?),
     }
-    open_current(env, config, name, lock).await
+    check_migration(config, format6::CLUSTER_VERSION, config.restored.is_some())?;
+    migrate_format6(env, config, lock.clone()).await?;
+    Ok(open_current(env, config, name, lock).await?)
 }
 
-async fn migrate<E: Env>(env: &E, config: &Config, lock: SharedLock) -> Result<(), EngineError> {
-    let parts = [
-        (PROPHET_FILE, Content::Prophet(config.cluster.known_in(ClusterVersion::FIRST))),
-        (STORE_FILE, Content::Store),
-    ];
+async fn migrate_format6<E: Env>(env: &E, config: &Config, lock: SharedLock) -> Result<(), EngineError> {
+    let parts =
+        [(PROPHET_FILE, Content::Prophet(migrate::format6_settings(&config.cluster))), (STORE_FILE, Content::Store)];
     let parts = parts.map(|(name, content)| Part { name, content, segment_bytes: segment_bytes(config, name) });
     let (disk, folder, began) = (env.disk().clone(), config.dir_data.clone(), env.now());
     log::info!("the data folder has format 6: migrating it, which copies all rows");
@@ -290,11 +316,6 @@ pub(in crate::node) async fn end_forming<E: Env>(env: &E, engine: &Engine) -> Re
     env.disk().offload(move || engine.commit(batch)).await
 }
 
-/// Makes the users durable.
-pub(in crate::node) async fn save_users<E: Env>(env: &E, engine: &Engine, users: &[User]) -> Result<(), EngineError> {
-    put(env, engine, USERS, encode(&users)).await
-}
-
 /// Makes the policy durable, and its users in the same batch.
 pub(in crate::node) async fn save_policy<E: Env>(env: &E, engine: &Engine, policy: &Policy) -> Result<(), EngineError> {
     put_all(env, engine, vec![(POLICY, encode(policy)), (USERS, encode(&policy.users))]).await
@@ -332,8 +353,10 @@ pub fn check_folder<E: Env>(env: &E, disk: &impl Disk, config: &Config) -> Resul
 pub fn doubt_of_folder<E: Env>(env: &E, disk: &impl Disk, config: &Config) -> Result<Option<String>, NodeError> {
     let open = |name: &str| match Engine::open(disk, &config.dir_data.join(name)) {
         // A start migrates such a file.
-        Err(EngineError::Format { found: format6::FORMAT, .. }) => Ok(None),
-        opened => opened.map(Some),
+        Err(EngineError::Format { found: format6::FORMAT, .. }) => {
+            check_migration(config, format6::CLUSTER_VERSION, config.restored.is_some()).map(|()| None)
+        }
+        opened => Ok(Some(opened?)),
     };
     let Some(engine) = open(STORE_FILE)? else { return Ok(None) };
     config.prophet.prophet_node.then(|| open(PROPHET_FILE)).transpose()?;

@@ -6,12 +6,17 @@ use crate::{
     node::NodeError,
     raft::Fork,
     router::AddressBook,
-    types::{ClusterVersion, Incarnation, ShardId},
+    types::{Incarnation, ShardId},
 };
 
 /// The remedy for one node. Its folder may have the last copy of a write unless the others serve.
 const REFILL: &str = "If `matrixkv ctl status` on another node shows that all shards are served, move this folder away, \
                       keep it, and start again: the node returns as a new store and gets its data from the others";
+
+/// The remedy for a whole cluster.
+const RESTORE: &str = "If the nodes were restored from snapshots, empty no folder: stop all nodes, put the snapshots back, \
+                       and start each with restored = NAME (MATRIXKV_RESTORED) and a name that was never used, see \
+                       docs/snapshots.md";
 
 /// Whether an administrator vouches for the folder against what others remember of this incarnation.
 pub(in crate::node) fn is_disowned(config: &Config, incarnation: Incarnation) -> bool {
@@ -25,23 +30,18 @@ pub(in crate::node) fn saved(config: &Config, address_book: &AddressBook, last_r
 }
 
 /// Fails if there is a [`saved`] refusal.
-pub(in crate::node) fn check(
-    config: &Config,
-    version: ClusterVersion,
-    saved: Option<Refusal>,
-) -> Result<(), NodeError> {
-    saved.map_or(Ok(()), |refusal| Err(error(config, version, refusal, "a node that refused an earlier start")))
+pub(in crate::node) fn check(config: &Config, saved: Option<Refusal>) -> Result<(), NodeError> {
+    saved.map_or(Ok(()), |refusal| Err(error(config, refusal, "a node that refused an earlier start")))
 }
 
 /// `witness` names the node that knows.
-pub(in crate::node) fn error(config: &Config, version: ClusterVersion, refusal: Refusal, witness: &str) -> NodeError {
+pub(in crate::node) fn error(config: &Config, refusal: Refusal, witness: &str) -> NodeError {
     let folder = config.dir_data.display().to_string();
-    let restore = restore_advice(version);
     let number = refusal.overruled_from();
     match refusal {
         Refusal::OldCopy(incarnation) => NodeError::Identity(format!(
             "dir-data = {folder:?} is an old copy: {witness} heard of writes in {incarnation} which this folder does not \
-             hold, so this node must not take part. {REFILL}. {restore}. If this folder is the original and a copy has run \
+             hold, so this node must not take part. {REFILL}. {RESTORE}. If this folder is the original and a copy has run \
              in its place, disown-incarnation = {number} lets it start and gives up what the copy has acknowledged; read \
              docs/reference/copies.md first"
         )),
@@ -55,37 +55,15 @@ pub(in crate::node) fn error(config: &Config, version: ClusterVersion, refusal: 
 }
 
 /// The error of a node whose log has forked. Nothing is saved, so each start compares anew.
-pub(in crate::node) fn forked(config: &Config, version: ClusterVersion, Fork { shard, index }: Fork) -> NodeError {
+pub(in crate::node) fn forked(config: &Config, Fork { shard, index }: Fork) -> NodeError {
     let folder = config.dir_data.display().to_string();
     let group = if shard == ShardId::METADATA { "Prophet".into() } else { shard.to_string() };
     NodeError::Identity(format!(
         "dir-data = {folder:?} has a forked log: the leader of {group} has another entry at index {index} than this node \
          has committed, so the other nodes went on from older data. This folder may have the only copy of acknowledged \
-         writes, which `matrixkv inspect --rows` prints. {}. That discards the writes since the restore. You can also go \
-         on without the writes of this folder. {REFILL}",
-        restore_advice(version)
+         writes, which `matrixkv inspect --rows` prints. {RESTORE}. That discards the writes since the restore. You can also go \
+         on without the writes of this folder. {REFILL}"
     ))
-}
-
-/// The error of a folder of this `version` that is started with `restored`.
-pub(super) fn too_old_to_restore(config: &Config, version: ClusterVersion) -> NodeError {
-    NodeError::Start(format!(
-        "`restored` needs {}, and dir-data = {:?} has {version}; remove the key. {}",
-        ClusterVersion::RESTORES,
-        config.dir_data.display().to_string(),
-        restore_advice(version)
-    ))
-}
-
-/// The remedy for a whole cluster of this version.
-fn restore_advice(version: ClusterVersion) -> &'static str {
-    if version >= ClusterVersion::RESTORES {
-        "If the nodes were restored from snapshots, empty no folder: stop all nodes, put the snapshots back, and start each \
-         with restored = NAME (MATRIXKV_RESTORED) and a name that was never used, see docs/snapshots.md"
-    } else {
-        "If the nodes were restored from snapshots of running volumes, keep all of them: start only the newest of a \
-         member of Prophet, and give the others up with `matrixkv ctl recover`, see docs/snapshots.md"
-    }
 }
 
 /// The store `name` with the reason why this node ignores it, for the log and `ctl status`.

@@ -11,7 +11,7 @@ use crate::{
     planted,
     probe::probe,
     router::AddressBook,
-    types::{ClusterVersion, Instant},
+    types::Instant,
     watch::{Issuer, Issuers},
     wire::{Body, Request, Response, encoded_bytes},
 };
@@ -71,9 +71,6 @@ impl<E: Env> Gate<E> {
         for reply in judgement.replies {
             self.context.network.reply(&message.via, reply);
         }
-        if let Some(question) = judgement.question {
-            self.ask_older_build(&message, question);
-        }
         if let Some(why) = judgement.report {
             log::warn!("this node ignores {}; {COMPARE_FOLDERS}", refusal::ignored(&name(), why));
         }
@@ -91,28 +88,17 @@ impl<E: Env> Gate<E> {
             Passage::Hold => self.held.push(now, message),
             Passage::Drop => {}
             Passage::Exit(refusal) => {
-                let version = self.context.address_book().version;
                 // A full queue means that the node is ending already.
-                let _ = self.context.fatal.try_send(refusal::error(&self.context.config, version, refusal, &name()));
+                let _ = self.context.fatal.try_send(refusal::error(&self.context.config, refusal, &name()));
             }
         }
         passing
     }
 
     fn step(&self, now: Instant, message: &Message) -> Judgement {
-        let (own, has_moved) = (self.context.identity.get(), self.context.network.allowed().is_set());
-        let standing = standing(&self.context.address_book(), &own, &message.sender.identity, has_moved);
+        let own = self.context.identity.get();
+        let standing = standing(&self.context.address_book(), &own, &message.sender.identity);
         self.context.admission().step(now, &caller(&message.sender), &standing, &message.body)
-    }
-
-    fn ask_older_build(&self, message: &Message, question: Body) {
-        if message.channel == Channel::Raft && self.context.address_book().version >= ClusterVersion::SESSIONS {
-            self.context.network.reply(&message.via, Body::AskAddresses);
-        }
-        let store = self.context.address_book().stores.get(&message.sender.identity.store).cloned();
-        if let Some(store) = store {
-            self.context.network.send(Channel::Client, &store.client_address, question);
-        }
     }
 }
 
@@ -122,14 +108,14 @@ fn caller(sender: &Sender) -> Caller {
     Caller { node, store, incarnation, durable: sender.durable }
 }
 
-fn standing(book: &AddressBook, own: &Identity, from: &Identity, has_moved: bool) -> Standing {
+fn standing(book: &AddressBook, own: &Identity, from: &Identity) -> Standing {
     let has_address = book.stores.get(&from.store).is_some_and(|store| store.node == from.node);
     let is_member = book.members.iter().any(|member| member.node == from.node);
     // A folder that was copied before its registration knows nobody, and has no keys to lose.
     let is_named = is_member || has_address && !book.unconfirmed.contains(&from.store) || own.store.is_none();
     // A node without a cluster could be anybody's.
     let is_known = is_named && !from.cluster.is_none();
-    Standing { is_gone: is_gone(book, from), is_known, has_address, has_moved, version: book.version }
+    Standing { is_gone: is_gone(book, from), is_known }
 }
 
 fn is_gone(book: &AddressBook, from: &Identity) -> bool {
@@ -215,7 +201,7 @@ mod tests {
 
     #[test]
     fn a_store_that_introduces_itself_is_no_witness() {
-        let is_known = |book: &AddressBook, from| standing(book, &identity(1), &from, false).is_known;
+        let is_known = |book: &AddressBook, from| standing(book, &identity(1), &from).is_known;
         let store = StoreInfo { id: StoreId(2), node: NodeToken(2), ..StoreInfo::default() };
         let mut book = AddressBook::default();
         book.learn_from_peer(vec![store.clone()]);

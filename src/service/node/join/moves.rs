@@ -11,7 +11,7 @@
 //!
 //! The allow-list is a row of the folder, since Prophet goes on naming the old addresses of nodes that were not copied.
 //! For the same reason a new node inherits the restriction from the member that takes it in. The list ends when it has
-//! all addresses that the node knows. Older builds ignore the row.
+//! all addresses that the node knows.
 //!
 //! Invariant: a node with an allow-list neither calls another address nor sends a peer to one
 //! (test `no_node_of_a_drill_calls_one_that_was_not_copied`).
@@ -38,7 +38,7 @@ use crate::{
     planted,
     prophet::{Prophet, ProphetConfig},
     router::{AddressBook, Discovery, fetch_members, fetch_standing},
-    types::{ClusterVersion, NodeToken},
+    types::NodeToken,
     wire::{Body, JoinReply, MemberInfo, ProphetReply, Request, Response, StoreInfo, decode, encode},
 };
 
@@ -81,10 +81,10 @@ impl Fingerprint {
         self.present.is_some() && self.present == self.saved
     }
 
-    /// Saves the present one, if a cluster of this `version` has that row.
-    pub async fn save<E: Env>(&mut self, context: &Context<E>, version: ClusterVersion) -> Result<(), EngineError> {
+    /// Saves the present one.
+    pub async fn save<E: Env>(&mut self, context: &Context<E>) -> Result<(), EngineError> {
         let Some(present) = self.present else { return Ok(()) };
-        if version >= ClusterVersion::ADMISSION && !self.is_unchanged() {
+        if !self.is_unchanged() {
             put(&context.env, &context.engine, FINGERPRINT_ROW, encode(&present)).await?;
             self.saved = Some(present);
         }
@@ -274,8 +274,7 @@ pub(in crate::node) fn without_old_addresses<E: Env>(context: &Context<E>, mut d
 /// Makes a node that joins or registers keep an allow-list too, if this one has one. Must precede the answer, which
 /// lets that node learn addresses.
 pub(in crate::node) fn pass_on<E: Env>(context: &Context<E>, via: &Via) {
-    let is_known = || context.address_book().version >= ClusterVersion::SESSIONS;
-    if context.network.allowed().is_set() && is_known() {
+    if context.network.allowed().is_set() {
         context.network.reply(via, Body::AskAddresses);
     }
 }

@@ -87,6 +87,6 @@ fn judge(address_book: &AddressBook, channel: Channel, address: &str, node: Node
         return PeerVerdict::Expected;
     }
     let store = address_book.stores.values().find(|store| store.node == node);
-    let name = store.map_or_else(|| crate::released::sentences::NEW_FOLDER.to_owned(), |store| store.full_name());
+    let name = store.map_or_else(|| "one with a new data folder".to_owned(), |store| store.full_name());
     PeerVerdict::Wrong { why: format!("another node answers there: {name}"), has_new_folder: store.is_none() }
 }

@@ -26,7 +26,7 @@ use crate::{
     },
     prophet::{Ended, Input, Prophet, ProphetConfig, ProphetStatus, Send, Ticket},
     router::Discovery,
-    types::{ClusterId, Instant, ReplicaId},
+    types::{ClusterId, Instant, OldCluster, ReplicaId},
     wire::{Body, Response},
 };
 
@@ -152,9 +152,8 @@ impl<E: Env> ProphetTask<E> {
                 log::warn!("this node was removed from Prophet and takes part in it no more; its store goes on");
                 Ok(())
             }
-            Ended::Forked(fork) => {
-                Err(refusal::forked(&self.context.config, self.context.address_book().version, fork))
-            }
+            Ended::Forked(fork) => Err(refusal::forked(&self.context.config, fork)),
+            Ended::OldCluster => Err(OldCluster.into()),
             Ended::SecondCluster(first) => {
                 folder.record.membership = Membership::SecondCluster(first);
                 folder.save(&self.context.env).await?;

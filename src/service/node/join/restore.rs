@@ -94,8 +94,7 @@ pub(in crate::node) async fn wait<E: Env>(context: &Context<E>) -> Result<(), No
                     "`restored` is ignored, since this name was used without this data folder. Remove the key; another \
                      restore needs a new name"
                 );
-                let version = context.address_book().version;
-                refusal::check(&context.config, version, context.admission().refusal())?;
+                refusal::check(&context.config, context.admission().refusal())?;
                 context.status().restore().wait = None;
             }
             None => {

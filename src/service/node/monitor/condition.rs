@@ -8,7 +8,6 @@ use crate::{
     env::Env,
     metrics::Samples,
     node::{context::Context, damage::disk_state::DiskState},
-    types::ClusterVersion,
     wire::{Condition, ProphetReply, ProphetRequest},
 };
 
@@ -45,10 +44,7 @@ pub(in crate::node) async fn measure<E: Env>(
 pub(in crate::node) async fn report<E: Env>(context: Arc<Context<E>>, mut conditions: mpsc::Receiver<Condition>) {
     let (mut is_slow, mut next) = (false, context.env.now());
     while let Some(own) = conditions.recv().await {
-        if context.env.now() < next
-            || !(is_slow || own.is_remarkable())
-            || !context.router.knows(ClusterVersion::REPAIRS)
-        {
+        if context.env.now() < next || !(is_slow || own.is_remarkable()) {
             continue;
         }
         let store = own.store;

@@ -10,7 +10,6 @@ use crate::{
     log,
     node::context::Context,
     status::Rejoined,
-    types::ClusterVersion,
     wire::{Forward, Forwarded, Request, Response, StoreInfo},
 };
 
@@ -41,9 +40,6 @@ pub(in crate::node) async fn watch<E: Env>(context: Arc<Context<E>>) {
 /// Names the first of the `peers` that cannot ping this node. A peer's list of failures would not do: it is empty
 /// until the peer has tried.
 async fn unreached_by<E: Env>(context: &Context<E>, peers: Vec<&StoreInfo>) -> Option<String> {
-    if !context.router.knows(ClusterVersion::REPORTS) {
-        return None;
-    }
     let (address, patience) = (context.router.rpc().own_address(), context.router.rpc().patience(PING_TIMEOUT));
     let pings = peers.into_iter().map(async |peer| {
         let ping = Request::Forward(Box::new(Forward { address: address.into(), patience, request: Forwarded::Ping }));

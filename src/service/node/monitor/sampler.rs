@@ -8,7 +8,7 @@ use crate::{
     env::Env,
     metrics::{RequestTotals, telemetry},
     node::context::Context,
-    types::{ClusterVersion, Instant, StoreId},
+    types::{Instant, StoreId},
     wire::{EventKind, LoadSample, Response, RunInfo, TelemetryCursor},
 };
 
@@ -20,10 +20,7 @@ const CATCH_UP: [Duration; 3] = [Duration::from_millis(200), Duration::from_mill
 
 /// The samples and events that a peer lacks.
 pub(in crate::node) fn page<E: Env>(context: &Context<E>, cursor: &TelemetryCursor) -> Response {
-    let mut page = context.metrics.telemetry.page(context.env.now(), context.identity.get().store, cursor);
-    if !context.router.knows(ClusterVersion::OUTAGES) {
-        page.use_old_kinds();
-    }
+    let page = context.metrics.telemetry.page(context.env.now(), context.identity.get().store, cursor);
     Response::Telemetry(Box::new(page))
 }
 

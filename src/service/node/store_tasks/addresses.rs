@@ -8,7 +8,6 @@ use crate::{
     node::{NodeError, context::Context},
     planted,
     probe::probe,
-    types::ClusterVersion,
     wire::{Body, ProphetReply, ProphetRequest, ShardOrder, ShardStep, StoreInfo},
 };
 
@@ -57,10 +56,9 @@ pub(in crate::node) fn ask_if_unknown<E: Env>(context: &Context<E>, sender: Iden
     let is_known = address_book.stores.get(&sender.store).is_some_and(|known| {
         known.incarnation >= sender.incarnation && context.network.allowed().allows(&known.raft_address)
     });
-    let may_ask = address_book.version >= ClusterVersion::SESSIONS;
-    planted!(AskNoAddresses, let may_ask = false);
     drop(address_book);
-    if may_ask && !is_known {
+    planted!(AskNoAddresses, return);
+    if !is_known {
         context.network.reply(via, Body::AskAddresses);
     }
 }

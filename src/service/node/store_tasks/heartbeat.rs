@@ -1,6 +1,6 @@
 //! The store's calls to Prophet: registration, then heartbeats, whose answers carry orders.
 
-use std::{collections::BTreeSet, path::Path, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use tokio::sync::mpsc;
 
@@ -8,16 +8,12 @@ use super::{addresses, users::Users};
 use crate::{
     buggify::buggify,
     config::ClusterSettings,
-    engine::{Engine, EngineError},
     env::{Channel, Disk, Env, Space},
     etcd, log,
     node::{
         NodeError,
         context::Context,
-        data::{
-            ballast,
-            folder::{STORE_FILE, SharedFolder},
-        },
+        data::{ballast, folder::SharedFolder},
         driver::mailbox::StoreMailbox,
         join::{moves, peer_list, prophet::check_cluster},
     },
@@ -75,13 +71,14 @@ impl<E: Env> HeartbeatClient<E> {
             }
             match answer {
                 Ok(ProphetReply::Registered { cluster, store, version }) => {
+                    version.demand_supported()?;
                     check_cluster(self.folder.lock().await.record.cluster, cluster)?;
                     // Prophet answers only members of the cluster. The node lets no client in until it knows the users.
                     self.context.identity.set_cluster(cluster);
                     // The users let clients in, and the store's id lets a restart skip this. Both need the version.
                     self.save_version(version).await?;
                     // Without users it registers again, since a member that goes on alone may lack the registration.
-                    if self.users.learn(version).await? && addresses::save_all(&self.context).await? {
+                    if self.users.learn().await? && addresses::save_all(&self.context).await? {
                         self.registered(cluster, store, version).await?;
                         return Ok((cluster, store));
                     }
@@ -104,12 +101,12 @@ impl<E: Env> HeartbeatClient<E> {
     async fn registered(&self, cluster: ClusterId, store: StoreId, version: ClusterVersion) -> Result<(), NodeError> {
         // A store does not register again after a restart, so it would not inherit the allow-list again.
         moves::save(&self.context).await?;
+        self.context.update_hello();
         let mut folder = self.folder.lock().await;
         (folder.record.cluster, folder.record.store) = (cluster, store);
         folder.record.version = folder.record.version.max(version);
         folder.save(&self.context.env).await?;
         self.context.identity.set_store(store);
-        self.learn_version(version).await?;
         self.context.router.hear_prophet();
         log::info!(%cluster, %store, "registered");
         Ok(())
@@ -146,9 +143,7 @@ impl<E: Env> HeartbeatClient<E> {
         if !store.is_none() {
             let version = self.context.address_book().version;
             self.context.status().upgrade.mark(&mut info, version);
-            if version >= ClusterVersion::ETCD_MEMBERS {
-                etcd::announce(&self.context.config, &mut info);
-            }
+            etcd::announce(&self.context.config, &mut info);
             info.restored = self.context.address_book().restored();
         }
         info
@@ -185,8 +180,9 @@ impl<E: Env> HeartbeatClient<E> {
                     self.users.confirm_settings(&mut orders).await?;
                     self.warn_of_settings(&orders.settings, &mut warned);
                     self.context.address_book().follow(&orders);
+                    self.context.update_hello();
                     buggify!(E, Upgrades, "cluster-version-late");
-                    self.learn_version(orders.version).await?;
+                    self.save_version(orders.version).await?;
                     self.context.router.hear_of_stores(&orders.stores);
                     if orders.stores.iter().any(etcd::is_served_by) {
                         self.context.status().note_etcd_is_served();
@@ -206,7 +202,6 @@ impl<E: Env> HeartbeatClient<E> {
     /// The cluster has this version. A new leader of Prophet may not have heard of the newest one yet. It is written
     /// down at once, so that a restarted node serves the same requests before Prophet answers.
     async fn save_version(&self, version: ClusterVersion) -> Result<(), NodeError> {
-        self.context.identity.learn_version(version);
         let has_risen = {
             let mut address_book = self.context.address_book();
             let has_risen = address_book.version < version;
@@ -216,27 +211,6 @@ impl<E: Env> HeartbeatClient<E> {
         if has_risen {
             self.context.save_address_book().await?;
         }
-        Ok(())
-    }
-
-    /// As [`Self::save_version`], and raises the format of the data to go with it.
-    async fn learn_version(&self, version: ClusterVersion) -> Result<(), NodeError> {
-        self.save_version(version).await?;
-        let engine = &self.context.engine;
-        type Raise<D> = fn(&Engine, &D, &Path) -> Result<(), EngineError>;
-        let (format, raise): (u64, Raise<E::Disk>) = match version {
-            _ if version >= ClusterVersion::LASTING_HEADS && !engine.allows_lasting_heads() => {
-                (15, Engine::allow_lasting_heads)
-            }
-            _ if version >= ClusterVersion::INDEX && !engine.allows_index() => (14, Engine::allow_index),
-            _ if version >= ClusterVersion::SESSIONS && !engine.allows_heads() => (13, Engine::allow_heads),
-            _ if version >= ClusterVersion::DIRECT_READS && !engine.is_format_raised() => (12, Engine::raise_format),
-            _ => return Ok(()),
-        };
-        let (engine, disk) = (engine.clone(), self.context.env.disk().clone());
-        let path = self.context.config.dir_data.join(STORE_FILE);
-        self.context.env.disk().offload(move || raise(&engine, &disk, &path)).await?;
-        log::info!("the data folder has format {format} now");
         Ok(())
     }
 
@@ -367,7 +341,7 @@ impl<E: Env> HeartbeatClient<E> {
             self.context.save_memory().await?;
             let written = self.context.saved.address_book().clone();
             self.report_folders(&written);
-            fingerprint.save(&self.context, written.version).await?;
+            fingerprint.save(&self.context).await?;
             self.context.env.sleep(HOUSEKEEPING).await;
             buggify!(E, Admission, "address-book-save-late");
         }

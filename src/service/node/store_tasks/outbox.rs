@@ -18,7 +18,7 @@ use crate::{
     store::{self, Send, StoreStats},
     threshold::{Threshold, threshold},
     txn::Transactions,
-    types::{ClusterVersion, StoreId},
+    types::StoreId,
     wire::{Body, DataReply, RaftMessage, Response, ShardHeartbeat},
 };
 
@@ -50,7 +50,7 @@ impl<E: Env> Outbox<E> {
         if self.context.engine.take_has_new_damage() {
             self.disk_state.begin_repair();
         }
-        let may_share = sends.len() >= SHARED_FROM.get() && self.context.router.knows(ClusterVersion::DIRECT_READS);
+        let may_share = sends.len() >= SHARED_FROM.get();
         let mut shared: BTreeMap<StoreId, Vec<RaftMessage>> = BTreeMap::new();
         for send in sends {
             match send {

@@ -122,7 +122,7 @@ pub(in crate::node) async fn run_store<E: Env>(task: StoreTask<E>) -> Result<(),
         polled
     })
     .await?;
-    store.fork().map_or(Ok(()), |fork| Err(refusal::forked(&context.config, context.address_book().version, fork)))
+    store.fork().map_or(Ok(()), |fork| Err(refusal::forked(&context.config, fork)))
 }
 
 /// The settings of the cluster as this node heard them last. Without any it splits no shard.

@@ -21,15 +21,10 @@ use crate::{
     env::{Env, within},
     invariant::invariant,
     log,
-    node::{
-        NodeError,
-        context::Context,
-        data::folder::{save_policy, save_users},
-        join::mistakes,
-    },
+    node::{NodeError, context::Context, data::folder::save_policy, join::mistakes},
     planted,
     probe::probe,
-    types::{ClusterVersion, Fact, User},
+    types::{Fact, User},
     wire::{Policy, ProphetReply, ProphetRequest, StoreOrders},
 };
 
@@ -49,8 +44,8 @@ pub(in crate::node) struct Users<E: Env> {
     policy: Mutex<Option<Policy>>,
     /// The stamp of the policy whose users serve requests. It follows that of `policy` when the disk has the policy.
     stamp_in_use: AtomicU64,
-    /// Held from a question for the policy until its answer is in use, and for each write of the users, so that older
-    /// ones never overwrite newer ones.
+    /// Held from a question for the policy until its answer is in use, so that older users never
+    /// overwrite newer ones.
     question: AsyncMutex<()>,
 }
 
@@ -78,15 +73,8 @@ impl<E: Env> Users<E> {
 
     /// Asks for the users again and again.
     pub async fn keep(self: Arc<Self>) -> Result<(), NodeError> {
-        // A node of an older cluster knows without asking that there are none.
-        let question = self.question.lock().await;
-        if let Some(users) = self.access.users() {
-            save_users(&self.context.env, &self.context.engine, &users).await?;
-        }
-        drop(question);
         loop {
-            let version = self.context.address_book().version;
-            self.learn(version).await?;
+            self.learn().await?;
             self.report_untrusted_network();
             let interval = if self.access.missing_admin().is_some() { FIRST_ADMIN_INTERVAL } else { INTERVAL };
             within(&self.context.env, interval, self.access.stale.notified()).await;
@@ -103,11 +91,8 @@ impl<E: Env> Users<E> {
     /// Puts the settings of this node's policy into `orders`. The answer to a heartbeat may come from a deposed leader, so
     /// other settings in it are only a reason to ask for the policy.
     pub async fn confirm_settings(&self, orders: &mut StoreOrders) -> Result<(), NodeError> {
-        if orders.version < ClusterVersion::REPORTS {
-            return Ok(());
-        }
         if self.policy().is_none_or(|policy| policy.settings != *orders.settings) {
-            self.learn(orders.version).await?;
+            self.learn().await?;
         }
         if let Some(policy) = self.policy() {
             *orders.settings = policy.settings;
@@ -115,27 +100,14 @@ impl<E: Env> Users<E> {
         Ok(())
     }
 
-    /// Gets the users of a cluster of this version, if there may be some. False if Prophet does not answer.
-    pub async fn learn(&self, version: ClusterVersion) -> Result<bool, NodeError> {
+    /// Gets the users. False if Prophet does not answer.
+    pub async fn learn(&self) -> Result<bool, NodeError> {
         let _question = self.question.lock().await;
         let known = self.access.users().map(|users| User::hash_all(&users));
         let stamp = self.policy().map_or(0, |policy| policy.stamp);
-        if version < ClusterVersion::USERS {
-            if known.is_none() {
-                self.access.learn(Vec::new());
-            }
-            return Ok(true);
-        }
-        let request = match version < ClusterVersion::REPORTS {
-            true => ProphetRequest::Users { known },
-            false => ProphetRequest::Policy { known: stamp },
-        };
+        let request = ProphetRequest::Policy { known: stamp };
         planted!(ListenToGivenUp, let stamp = 0);
         let users = match self.context.router.prophet().ask(request).await {
-            Ok(ProphetReply::Users(Some(users))) => {
-                save_users(&self.context.env, &self.context.engine, &users).await?;
-                users
-            }
             // Members that were given up have a majority of their own, and a node that does not know it may forward to them.
             Ok(ProphetReply::Policy(Some(policy))) if policy.stamp < stamp => {
                 log::warn!(
@@ -146,7 +118,7 @@ impl<E: Env> Users<E> {
                 return Ok(false);
             }
             Ok(ProphetReply::Policy(Some(policy))) => self.keep_policy(*policy).await?,
-            Ok(ProphetReply::Users(None) | ProphetReply::Policy(None)) => return Ok(true),
+            Ok(ProphetReply::Policy(None)) => return Ok(true),
             _ => return Ok(false),
         };
         buggify!(E, Users, "users-late");

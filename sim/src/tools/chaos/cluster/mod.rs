@@ -273,10 +273,6 @@ impl Cluster for ProcessCluster {
         self.knobs().old_builds
     }
 
-    fn may_ignore_write_ids(&self) -> bool {
-        self.knobs().old_builds
-    }
-
     fn client_env(&self, _number: usize) -> RealEnv {
         self.0.env.clone()
     }

@@ -1,7 +1,7 @@
 //! Requests of an administrator that are wrong, or that ask for nothing. Each has the status of docs/api.md, says why,
 //! and changes nothing: all other checks go on as if it had not been sent.
 
-use matrixkv::{front::hash_digits, types::ClusterVersion};
+use matrixkv::front::hash_digits;
 use serde_json::{Value, json};
 
 use crate::{cluster::call::Call, world::World};
@@ -24,9 +24,7 @@ pub async fn make(world: &World, node: usize, number: u64) -> Result<(), String>
 }
 
 fn all(world: &World) -> Vec<(Call, u16)> {
-    let invalid = malformed().into_iter().chain(commands(world)).chain(users());
-    // A cluster with older builds does not know these routes.
-    let invalid = invalid.chain(ranges().into_iter().filter(|_| world.knobs().all_know(ClusterVersion::RANGES)));
+    let invalid = malformed().into_iter().chain(commands(world)).chain(users()).chain(ranges());
     let harmless = || Call::post("/prophet", json!({ "lost": [] }));
     let others = [
         (harmless(), 200),

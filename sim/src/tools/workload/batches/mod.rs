@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use matrixkv::{
     client::{Client, Failure, Versioned, When},
     probe::Area,
-    types::{ClusterVersion, Rng},
+    types::Rng,
 };
 use serde::{Deserialize, Serialize};
 
@@ -21,7 +21,7 @@ use crate::{
     client::fast_clocks,
     cluster::Cluster,
     fault::split,
-    knobs::{Knobs, pick, seeded_rng},
+    knobs::{pick, seeded_rng},
     plan::Plan,
     world::World,
 };
@@ -50,15 +50,10 @@ impl Workload for Batches {
     const FAMILIES: &[Family] = &[Family {
         name: "batches",
         weight: 3,
-        knobs: |knobs, _| knobs.set(Batches { gathers_calls: knobs.all_know(ClusterVersion::BULK) }),
+        knobs: |knobs, _| knobs.set(Batches { gathers_calls: true }),
         faults: &["kill-leader", "isolate", "pause", "reset"],
         areas: &[Area::Client, Area::Retries],
     }];
-
-    fn check(&self, knobs: &Knobs) -> Result<(), String> {
-        let is_early = self.gathers_calls && !knobs.all_know(ClusterVersion::BULK);
-        if is_early { Err("gathers-calls: builds before cluster version 14 have no batches".into()) } else { Ok(()) }
-    }
 
     async fn simulate(self, world: World, plan: Plan, _: Phases) {
         if self.gathers_calls {

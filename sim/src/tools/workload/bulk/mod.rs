@@ -2,10 +2,7 @@
 
 mod bursts;
 
-use matrixkv::{
-    probe::Area,
-    types::{ClusterVersion, Rng},
-};
+use matrixkv::{probe::Area, types::Rng};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -37,12 +34,9 @@ impl Workload for Bulk {
         areas: &[Area::Engine, Area::DiskSpace, Area::RangeDeletions, Area::Overload, Area::Reads],
     }];
 
-    fn check(&self, knobs: &Knobs) -> Result<(), String> {
+    fn check(&self, _: &Knobs) -> Result<(), String> {
         match self.bulk_keys {
             keys if keys > KEYS_MAX => Err(format!("bulk-keys: {keys}, must be 0 to {KEYS_MAX}")),
-            1.. if !knobs.all_know(ClusterVersion::RANGES) => {
-                Err("bulk-keys: they need deletions of ranges, which builds before cluster version 10 lack".into())
-            }
             _ => Ok(()),
         }
     }
@@ -59,9 +53,6 @@ impl Workload for Bulk {
 
 /// Many keys, and limits with which a pipeline of them passes in time.
 fn make_bulky(knobs: &mut Knobs, rng: &mut Rng) {
-    if !knobs.all_know(ClusterVersion::RANGES) {
-        return;
-    }
     knobs.set(Bulk { bulk_keys: rng.between(1000, 2500) as usize });
     knobs.allow_heavy_load();
     knobs.shard_capacity = knobs.shard_capacity.max(16 << 10);

@@ -11,10 +11,7 @@ mod snapshots;
 
 use std::time::Duration;
 
-use matrixkv::{
-    probe::Area,
-    types::{ClusterVersion, Rng},
-};
+use matrixkv::{probe::Area, types::Rng};
 use serde::{Deserialize, Serialize};
 
 use self::marks::Marks;
@@ -76,7 +73,7 @@ impl Workload for Copies {
         name: "copies",
         weight: 2,
         knobs: |knobs, _| {
-            knobs.set(Copies { has_drill: knobs.all_know(ClusterVersion::SESSIONS), ..knobs.get() });
+            knobs.set(Copies { has_drill: true, ..knobs.get() });
             knobs.starts.fill(Duration::ZERO);
         },
         faults: &["restart", "kill", "pause", "new-ports"],
@@ -86,14 +83,6 @@ impl Workload for Copies {
     fn draw(rng: &mut Rng) -> Self {
         let put_back = if rng.chance(PUTTING_BACK) { PutBack::draw(rng) } else { PutBack::Nothing };
         Copies { has_drill: false, put_back }
-    }
-
-    fn check(&self, knobs: &Knobs) -> Result<(), String> {
-        if self.has_drill && !knobs.all_know(ClusterVersion::SESSIONS) {
-            Err("has-drill: builds before cluster version 12 call their originals".into())
-        } else {
-            Ok(())
-        }
     }
 
     async fn simulate(self, world: World, plan: Plan, phases: Phases) {

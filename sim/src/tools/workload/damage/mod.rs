@@ -4,10 +4,7 @@
 
 use std::time::Duration;
 
-use matrixkv::{
-    probe::Area,
-    types::{ClusterVersion, Rng},
-};
+use matrixkv::{probe::Area, types::Rng};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -101,7 +98,7 @@ impl Workload for Damage {
 fn flush_values(knobs: &mut Knobs, rng: &mut Rng) {
     (knobs.replicas, knobs.mix) = (knobs.replicas.max(3), Mix::Both);
     knobs.starts.fill(millis(0));
-    if !knobs.all_know(ClusterVersion::REPAIRS) || knobs.get::<Bulk>().bulk_keys > 0 {
+    if knobs.get::<Bulk>().bulk_keys > 0 {
         return;
     }
     (knobs.journal_bytes_max, knobs.value_bytes_max) = (8 << 10, pick(rng, &[200, 200, 4000]));
@@ -116,10 +113,8 @@ fn flush_values(knobs: &mut Knobs, rng: &mut Rng) {
 /// A small journal is flushed while exports and snapshots pin old rows, which the disk then needs.
 fn fill_disks(knobs: &mut Knobs, rng: &mut Rng) {
     knobs.value_bytes_max = pick(rng, &[200, 4000]);
-    if knobs.all_know(ClusterVersion::REPAIRS) {
-        knobs.journal_bytes_max = 8 << 10;
-        knobs.thresholds.insert("pinned-bytes".into(), 0);
-    }
+    knobs.journal_bytes_max = 8 << 10;
+    knobs.thresholds.insert("pinned-bytes".into(), 0);
 }
 
 /// The tree has more pages than a start reads, so that a running node meets an error too.

@@ -17,7 +17,6 @@ mod tools;
 mod watcher;
 
 use futures_util::future::{OptionFuture, join_all, join5};
-use matrixkv::types::ClusterVersion;
 use serde::{Deserialize, Serialize};
 
 use self::{caller::Caller, history::Shared, watcher::Watcher};
@@ -67,11 +66,7 @@ impl Etcd {
     /// Adds the workload to some seeds, after their families have shaped the cluster, so that it meets each of them.
     pub(crate) fn add_to_some(knobs: &mut Knobs) {
         let mut rng = seeded_rng(knobs.seed, "etcd");
-        if knobs.has_etcd()
-            || !knobs.all_know(ClusterVersion::ETCD)
-            || knobs.shard_capacity < SHARD_BYTES_MIN
-            || !rng.chance(SHARE)
-        {
+        if knobs.has_etcd() || knobs.shard_capacity < SHARD_BYTES_MIN || !rng.chance(SHARE) {
             return;
         }
         knobs.etcd_retention = millis(pick(&mut rng, &[0, 2000, 6000, 3_600_000]));
@@ -97,9 +92,6 @@ impl Workload for Etcd {
     fn check(&self, knobs: &Knobs) -> Result<(), String> {
         if knobs.etcd_clients > CLIENTS_MAX {
             return Err(format!("etcd-clients: {}, must be 0 to {CLIENTS_MAX}", knobs.etcd_clients));
-        }
-        if knobs.etcd_clients > 0 && !knobs.all_know(ClusterVersion::ETCD) {
-            return Err("etcd-clients: builds before cluster version 14 do not serve etcd's API".into());
         }
         for (name, is_set) in [("races-leases", self.races_leases), ("stays-in-one-shard", self.stays_in_one_shard)] {
             if is_set && knobs.etcd_clients == 0 {

@@ -166,9 +166,7 @@ fn contend(knobs: &mut Knobs, rng: &mut Rng) {
         knobs.think_max = millis(pick(rng, &[20, 40, 60])) * knobs.clients as u32;
     }
     knobs.workloads.insert(pick(rng, &[Clients::Set, Clients::Set, Clients::Monotonic, Clients::Churn]));
-    if knobs.has_redis() {
-        knobs.workloads.insert(Clients::Counter);
-    }
+    knobs.workloads.insert(Clients::Counter);
 }
 
 /// A sweep takes a command for each row, so requests and changes of shards meet a range that is not swept.

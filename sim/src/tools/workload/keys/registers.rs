@@ -200,7 +200,7 @@ fn draw(knobs: &Knobs, own: Keys, rng: &mut Rng, last_was_done: Option<bool>) ->
     // The lowest of several random numbers prefers the first keys.
     let key = (0..knobs.skew).map(|_| rng.below(knobs.keys as u64)).min().expect("skew is not zero") as usize;
     // Long values that grow are too much for the checker.
-    let appends = knobs.has_redis() && knobs.value_bytes_max <= APPENDED_BYTES_MAX && knobs.large_value_bytes == 0;
+    let appends = knobs.value_bytes_max <= APPENDED_BYTES_MAX && knobs.large_value_bytes == 0;
     let act = match rng.below(10) {
         0..5 if rng.below(SELDOM) == 0 => Act::Scan(rng.between(1, knobs.keys as u64) as usize),
         0..5 if own.exports && rng.below(SELDOM) == 0 => {
@@ -281,12 +281,12 @@ impl<G: Cluster> Client<G> {
                 }
                 Act::DeleteRange(count) => range::delete_registers(&mut self, step.node, step.key, count).await,
                 Act::Delete => self.operate(step.node, &self.ask(Function::Delete, &step, None)).await,
-                Act::Append(bytes) if self.cluster.knobs().has_redis() => {
+                Act::Append(bytes) => {
                     // The last byte keeps the texts apart.
                     let text = self.new_value(bytes) + ".";
                     self.operate(step.node, &self.ask(Function::Append, &step, Some(text))).await
                 }
-                Act::Set(bytes) | Act::Append(bytes) => {
+                Act::Set(bytes) => {
                     let value = if bytes == 0 { String::new() } else { self.new_value(bytes) };
                     self.operate(step.node, &self.ask(Function::Set, &step, Some(value))).await
                 }

@@ -5,14 +5,14 @@ mod holders;
 mod progress;
 
 use futures_util::future::join;
-use matrixkv::{probe::Area, types::ClusterVersion};
+use matrixkv::probe::Area;
 use serde::{Deserialize, Serialize};
 
 use super::{
     family::{Family, Workload},
     phases::{Phase, Phases},
 };
-use crate::{knobs::Knobs, plan::Plan, world::World};
+use crate::{plan::Plan, world::World};
 
 /// The knobs of locks.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
@@ -26,15 +26,10 @@ impl Workload for Locks {
     const FAMILIES: &[Family] = &[Family {
         name: "locks",
         weight: 4,
-        knobs: |knobs, _| knobs.set(Locks { takes_locks: knobs.all_know(ClusterVersion::REPLAYS) }),
+        knobs: |knobs, _| knobs.set(Locks { takes_locks: true }),
         faults: &["kill-leader", "isolate", "pause", "reset", "add-replica"],
         areas: &[Area::Client, Area::Retries, Area::Ttls],
     }];
-
-    fn check(&self, knobs: &Knobs) -> Result<(), String> {
-        let is_early = self.takes_locks && !knobs.all_know(ClusterVersion::REPLAYS);
-        if is_early { Err("takes-locks: builds before cluster version 14 have no locks".into()) } else { Ok(()) }
-    }
 
     async fn simulate(self, world: World, plan: Plan, phases: Phases) {
         if !self.takes_locks {

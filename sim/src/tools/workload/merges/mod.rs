@@ -6,10 +6,7 @@ mod tide;
 
 use std::time::Duration;
 
-use matrixkv::{
-    probe::Area,
-    types::{ClusterVersion, Rng},
-};
+use matrixkv::{probe::Area, types::Rng};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -65,9 +62,6 @@ impl Workload for Merges {
 }
 
 fn come_and_go(knobs: &mut Knobs, rng: &mut Rng) {
-    if !knobs.all_know(ClusterVersion::RANGES) {
-        return;
-    }
     knobs.workloads.insert(Clients::Tide);
     knobs.merge_after = Duration::from_secs(pick(rng, &[1, 1, 2, 3]));
     if knobs.get::<Bulk>().bulk_keys > 0 {

@@ -9,7 +9,7 @@ use matrixkv::{
     backup::{Entry, Pairs, Sums, Tries, load},
     env::Raise,
     probe::Area,
-    types::{ClusterVersion, Rng},
+    types::Rng,
 };
 use serde::{Deserialize, Serialize};
 
@@ -22,7 +22,7 @@ use crate::{
     client::{Client, range},
     cluster::Cluster,
     history::Outcome,
-    knobs::{Knobs, READERS, pick, seeded_rng},
+    knobs::{READERS, pick, seeded_rng},
     plan::Plan,
     world::World,
 };
@@ -47,21 +47,13 @@ impl Workload for Tools {
         name: "tools",
         weight: 2,
         knobs: |knobs, rng| {
-            knobs.set(Tools { loads: knobs.all_know(ClusterVersion::SESSIONS) });
+            knobs.set(Tools { loads: true });
             // The node is paused after the first answer, so a load needs more requests than it has in flight.
             knobs.thresholds.insert("load-group-keys".into(), rng.between(1, 2));
         },
         faults: &["split-at", "merge-at", "kill-leader", "reset"],
         areas: &[Area::Retries, Area::Client],
     }];
-
-    fn check(&self, knobs: &Knobs) -> Result<(), String> {
-        if self.loads && !knobs.all_know(ClusterVersion::SESSIONS) {
-            Err("loads: builds before cluster version 12 have no sessions".into())
-        } else {
-            Ok(())
-        }
-    }
 
     async fn simulate(self, world: World, plan: Plan, phases: Phases) {
         if !self.loads {

@@ -1,93 +1,77 @@
-//! The data folders of a cluster of format 6, which was killed under load, are started with this build. Its nodes lose
-//! power during their migration and soon after it. That is a [second cluster](second).
+//! The data directories of a killed cluster of some release are started with this build. Its nodes lose power during
+//! their migration and soon after it, and one may stay away until a user has been removed. That is a
+//! [second cluster](second).
 
-use std::{collections::BTreeMap, io::Read, path::Path, time::Duration};
+use std::time::Duration;
 
-use flate2::read::GzDecoder;
 use futures_util::future::join_all;
 use matrixkv::{
-    client::Client as Program,
-    config::Config,
-    env::{Disk, Env, File},
+    client::{Client as Program, Keys},
+    env::Env,
     types::Rng,
 };
+use serde_json::json;
 
+use super::archives::{ARCHIVES, Archive, Rows};
 use crate::{
     check::{Invariant, Past},
-    cluster::Cluster,
-    env::{KillKind, SimDisk, SimEnv},
+    cluster::{Cluster, call::Call},
+    env::{KillKind, SimEnv},
     knobs::{Knobs, seeded_rng},
     workload::second,
     world::{State, World},
 };
 
-/// The folders, and for each key the values that it may have. `make.py` beside them made both with the old release.
-const FOLDERS: &[u8] = include_bytes!("../../../../format6/killed.tar.gz");
-const VALUES: &str = include_str!("../../../../format6/killed.json");
-
-/// The first three are members of Prophet.
-const NODES: usize = 4;
-const DATA: &str = "/data/matrixkv";
-
 /// A power cut strikes one of so many disk operations after a start. A migration has fewer.
 const OPERATIONS_MAX: u64 = 200;
 /// A node that has not reached that operation loses power after this time.
 const UPTIME_MAX: Duration = Duration::from_secs(3);
-/// The time for the cluster to serve every key after the last power cut.
+/// The time for the cluster to serve every key after the last power cut, and to spread a change of its users.
 const PATIENCE: Duration = Duration::from_secs(30);
 const GLANCE: Duration = Duration::from_millis(100);
 
-/// Migrates the folders, and reports each key that is lost.
+/// Migrates the archive that the seed picks, and reports each key that is lost.
 pub(super) async fn demand_whole_migration(first: &World) {
-    let mut rng = seeded_rng(first.knobs().seed, "migration");
+    let seed = first.knobs().seed;
+    let archive = &ARCHIVES[(seed % ARCHIVES.len() as u64) as usize];
+    let lacks_a_store = !(seed / ARCHIVES.len() as u64).is_multiple_of(3);
+    let mut rng = seeded_rng(seed, "migration");
     // The journal's two segments are shorter than the old one, or longer.
     let journal_bytes_max = if rng.chance(0.5) { 64_000 } else { 640_000 };
-    let plain = second::knobs(first.knobs(), NODES);
+    let plain = second::knobs(first.knobs(), archive.nodes);
     let knobs = Knobs { journal_bytes_max, has_users: false, has_peers: false, zones: 0, shards: 1, ..plain };
     let story = async |world: World| {
-        world.intend(|intents| (intents.past, intents.may_lack_remnants) = (Past::Skewed, true));
-        join_all((0..NODES).map(|node| start_despite_cuts(&world, node, rng.fork()))).await;
-        let env = world.watcher_env();
-        if let Err(why) = world.watcher().spawn(async move { judge(&env).await }).await.expect("clients do not die") {
-            return second::fail(&world, Invariant::Durable, why);
+        world.intend(|intents| intents.past = Past::Skewed);
+        let mut present = second::all(&world);
+        let late = lacks_a_store.then(|| present.remove(rng.below(archive.nodes as u64) as usize));
+        join_all(present.iter().map(|node| start_despite_cuts(&world, archive, *node, rng.fork()))).await;
+        demand_rows(&world, archive, &present).await?;
+        if let Some(user) = archive.user {
+            remove_user(&world, archive, &present, user).await?;
         }
-        second::exercise(&world, second::ORDINARY, &mut rng).await
+        if let Some(node) = late {
+            start_despite_cuts(&world, archive, node, rng.fork()).await;
+            demand_rows(&world, archive, &second::all(&world)).await?;
+            world.record().count("migrations with a store missing", 1);
+        }
+        let Some(user) = archive.user else { return second::exercise(&world, second::ORDINARY, &mut rng).await };
+        // The ordinary workloads have no token for these clusters.
+        demand_no_access(&world, archive, &second::all(&world), user).await
     };
-    if second::run(first, "the cluster that is migrated from format 6", knobs, story).await {
+    if second::run(first, &format!("the cluster that is migrated from {}", archive.name), knobs, story).await {
         first.record().count("clusters migrated", 1);
     }
 }
 
-/// The addresses are in the data.
-fn host(node: usize) -> String {
-    format!("127.46.2.{}", node + 1)
-}
-
-/// The keys of the old configuration that say where `node` is.
-fn old_addresses(node: usize) -> Config {
-    let own = host(node);
-    let membership = if node < NODES - 1 {
-        format!(
-            "prophet-node = true\nembed-etcd = {{ client-urls = \"http://{own}:8084\", peer-urls = \"http://{own}:2380\" }}"
-        )
-    } else {
-        format!("external-etcd = {:?}", Vec::from_iter((0..node).map(|at| format!("http://{}:8084", host(at)))))
-    };
-    let text = format!(
-        "addr-raft = \"{own}:20001\"\naddr-client = \"{own}:20002\"\n\
-         [prophet]\nname = {own:?}\nrpc-addr = \"{own}:10001\"\n{membership}\n"
-    );
-    Config::parse(&text, "migrated.toml").expect("the configuration is valid").0
-}
-
 /// Starts `node` until a start has no power cut.
-async fn start_despite_cuts(world: &World, node: usize, mut rng: Rng) {
-    let (disk, old) = (world.disk(node), old_addresses(node));
-    unpack(&host(node), &disk.mount()).expect("the archive is sound, and the disk has no faults yet");
+async fn start_despite_cuts(world: &World, archive: &Archive, node: usize, mut rng: Rng) {
+    let disk = world.disk(node);
+    let old = archive.unpack(node, &disk.mount()).expect("the archive is sound, and the disk has no faults yet");
     world.configure(node, move |options| {
         let (config, old) = (&mut options.config, old.clone());
         (config.addr_raft, config.addr_advertise_raft) = (old.addr_raft, old.addr_advertise_raft);
         (config.addr_client, config.addr_advertise_client) = (old.addr_client, old.addr_advertise_client);
+        (config.host, config.peers) = (old.host, old.peers);
         config.prophet = old.prophet;
     });
     loop {
@@ -107,31 +91,27 @@ async fn start_despite_cuts(world: &World, node: usize, mut rng: Rng) {
     }
 }
 
-/// Writes the files of `host` to its disk.
-fn unpack(host: &str, disk: &SimDisk) -> std::io::Result<()> {
-    disk.create_dir(Path::new(DATA))?;
-    for entry in tar::Archive::new(GzDecoder::new(FOLDERS)).entries()? {
-        let mut entry = entry?;
-        let path = entry.path()?.into_owned();
-        let Some(name) = path.file_name().filter(|_| path.parent() == Some(&Path::new(host).join("data"))) else {
-            continue;
-        };
-        let mut bytes = Vec::new();
-        entry.read_to_end(&mut bytes)?;
-        let file = disk.create(&Path::new(DATA).join(name))?;
-        file.write_at(0, &bytes)?;
-        file.sync()?;
-    }
-    disk.sync_dir(Path::new(DATA))
+/// The HTTP address of `node`, with the token of `user` if the cluster has users.
+fn address(archive: &Archive, node: usize, user: &str) -> String {
+    let token = if archive.user.is_some() { format!("token-of-{user}@") } else { String::new() };
+    format!("{token}{}:8080", archive.host(node))
 }
 
-/// Each node has every key with a value that the old cluster may have acknowledged, and no other key.
-async fn judge(env: &SimEnv) -> Result<(), String> {
-    let allowed: BTreeMap<String, Vec<Option<String>>> = serde_json::from_str(VALUES).expect("the list is sound");
+/// Each of the `nodes` serves the same rows, and those are the rows of the archive.
+async fn demand_rows(world: &World, archive: &'static Archive, nodes: &[usize]) -> Option<()> {
+    let (env, nodes) = (world.watcher_env(), nodes.to_vec());
+    let judged = world.watcher().spawn(async move { judge_rows(&env, archive, &nodes).await });
+    match judged.await.expect("clients do not die") {
+        Ok(()) => Some(()),
+        Err(why) => second::fail(world, Invariant::Durable, why),
+    }
+}
+
+async fn judge_rows(env: &SimEnv, archive: &Archive, nodes: &[usize]) -> Result<(), String> {
     let deadline = env.now() + PATIENCE;
     let mut first = None;
-    for node in 0..NODES {
-        let program = Program::with_env(env.clone(), [format!("{}:8080", host(node))]);
+    for &node in nodes {
+        let program = Program::with_env(env.clone(), [address(archive, node, "root")]);
         let found = loop {
             match read(&program).await {
                 Ok(found) => break found,
@@ -139,26 +119,56 @@ async fn judge(env: &SimEnv) -> Result<(), String> {
                 Err(_) => env.sleep(GLANCE).await,
             }
         };
-        for key in allowed.keys().chain(found.keys()) {
-            let (value, values) = (found.get(key).cloned(), allowed.get(key));
-            if !values.is_some_and(|values| values.contains(&value)) {
-                return Err(format!("{key} is {value:?} on node{node}, and was written as {values:?}"));
-            }
-        }
+        archive.judge(&found).map_err(|why| format!("on node{node}, {why}"))?;
         if *first.get_or_insert_with(|| found.clone()) != found {
-            return Err(format!("node{node} has other values than node0"));
+            return Err(format!("node{node} has other values than node{}", nodes[0]));
         }
     }
     Ok(())
 }
 
-async fn read(program: &Program<SimEnv>) -> Result<BTreeMap<String, String>, String> {
-    let (mut rows, mut next) = (BTreeMap::new(), Some(Default::default()));
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    while let Some(start) = next {
-        let page = program.scan(start, 1000).await.map_err(|failure| failure.to_string())?;
-        rows.extend(page.rows.iter().map(|(key, value)| (text(key), text(value))));
-        next = page.next;
+async fn read(program: &Program<SimEnv>) -> Result<Rows, String> {
+    let mut found = Rows::new();
+    let mut rows = program.rows(Keys::prefix(""));
+    while let Some((key, value)) = rows.row().await.map_err(|failure| failure.to_string())? {
+        found.insert(key.to_vec(), value.to_vec());
     }
-    Ok(rows)
+    Ok(found)
+}
+
+/// Removes `user`, who has access until then and none afterwards. Nodes ask for users by the stamp of the policy, which
+/// the commands of release 0.1.1 did not change.
+async fn remove_user(world: &World, archive: &Archive, nodes: &[usize], user: &str) -> Option<()> {
+    let before = status_of_read(world, archive, nodes[0], user).await;
+    if before == Some(401) {
+        return second::fail(world, Invariant::Durable, format!("the migration has lost the user {user}"));
+    }
+    let removal = Call::post("/users", json!({ "command": "remove", "name": user }));
+    let deadline = world.now() + PATIENCE;
+    // A copy of the command is refused if the first one has happened, so only the effect is judged.
+    while removal.at(world, address(archive, nodes[0], "root"), PATIENCE).await.is_undecided() && world.now() < deadline
+    {
+        world.sleep(GLANCE).await;
+    }
+    demand_no_access(world, archive, nodes, user).await?;
+    world.record().count("users removed after a migration", 1);
+    Some(())
+}
+
+async fn demand_no_access(world: &World, archive: &Archive, nodes: &[usize], user: &str) -> Option<()> {
+    let deadline = world.now() + PATIENCE;
+    for &node in nodes {
+        while status_of_read(world, archive, node, user).await != Some(401) {
+            if world.now() > deadline {
+                return second::fail(world, Invariant::Access, format!("node{node} admits the removed user {user}"));
+            }
+            // Many wrong tokens in a row would be throttled.
+            world.sleep(GLANCE * 5).await;
+        }
+    }
+    Some(())
+}
+
+async fn status_of_read(world: &World, archive: &Archive, node: usize, user: &str) -> Option<u16> {
+    Call::get("/get?key=k").at(world, address(archive, node, user), PATIENCE).await.status()
 }

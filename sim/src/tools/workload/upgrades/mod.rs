@@ -1,5 +1,6 @@
 //! Nodes of different builds work together, and the data of an older release open whole.
 
+mod archives;
 mod held;
 mod migration;
 
@@ -16,7 +17,7 @@ use crate::{knobs::Knobs, plan::Plan, world::World};
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", default)]
 pub struct Upgrades {
-    /// Whether a cluster of data format 6 is migrated under power cuts in the end.
+    /// Whether the killed cluster of a release is migrated under power cuts in the end. The seed picks the release.
     pub migrates: bool,
 }
 
@@ -25,9 +26,9 @@ impl Workload for Upgrades {
         name: "upgrades",
         weight: 3,
         knobs: |knobs, rng| {
-            knobs.begin_with_old_builds();
+            knobs.old_builds = true;
             knobs.holds_upgrade = rng.chance(0.5);
-            knobs.set(Upgrades { migrates: rng.chance(0.2) });
+            knobs.set(Upgrades { migrates: rng.chance(0.3) });
         },
         faults: &["rolling-restart", "restart", "kill", "kill-loop", "power-loss-all"],
         areas: &[Area::Upgrades],
@@ -36,8 +37,9 @@ impl Workload for Upgrades {
     fn check(&self, knobs: &Knobs) -> Result<(), String> {
         match knobs.old_version {
             Some(_) if !knobs.old_builds => Err("old-version: it needs old-builds".into()),
-            Some(version) if !(ClusterVersion::FIRST..=ClusterVersion::BUILD).contains(&version) => {
-                Err(format!("old-version: {}, must be 1 to {}", version.0, ClusterVersion::BUILD.0))
+            Some(version) if !(ClusterVersion::OLDEST..=ClusterVersion::BUILD).contains(&version) => {
+                let (oldest, newest) = (ClusterVersion::OLDEST.0, ClusterVersion::BUILD.0);
+                Err(format!("old-version: {}, must be {oldest} to {newest}", version.0))
             }
             _ => Ok(()),
         }

@@ -9,7 +9,7 @@ use std::{
 use futures_util::future::{join, join_all};
 use matrixkv::{
     front::hash_digits,
-    types::{ClusterVersion, Rng, Role},
+    types::{Rng, Role},
 };
 use serde_json::{Value, json};
 
@@ -101,7 +101,6 @@ impl Users {
     /// Changes users until `until`.
     pub async fn change_all_the_time(&self, until: Duration) {
         let mut rng = seeded_rng(self.world.knobs().seed, "changes of users");
-        let has_edits = self.world.knobs().all_know(ClusterVersion::USER_EDITS);
         // An edit with an unknown outcome may arrive after a later command, and leave a state that no command has named.
         let mut frozen = BTreeSet::new();
         for number in (0..).take_while(|_| self.world.now() < until) {
@@ -109,7 +108,7 @@ impl Users {
             let user = if number < NAMES.len() { number } else { rng.below(NAMES.len() as u64) as usize };
             if !up.is_empty() && !frozen.contains(&user) {
                 let (node, name, token) = (pick(&mut rng, &up), NAMES[user], format!("token-{number}"));
-                if let Some(before) = self.certain(user).filter(|_| has_edits && rng.chance(0.6)) {
+                if let Some(before) = self.certain(user).filter(|_| rng.chance(0.6)) {
                     let (call, after) = edits::draw(name, &before, token, &mut rng);
                     if self.change(node, user, call, Some(after)).await == Fate::Open {
                         frozen.insert(user);
@@ -225,12 +224,8 @@ impl Users {
     /// The last commands, in a calm cluster: a token has one user, the last administrator stays, and the console of a
     /// removed user ends.
     pub async fn audit(&self, node: usize) {
-        if self.world.knobs().all_know(ClusterVersion::RANGES) {
-            self.audit_ranges(node).await;
-        }
-        if self.world.knobs().all_know(ClusterVersion::USER_EDITS) {
-            self.audit_edits(node).await;
-        }
+        self.audit_ranges(node).await;
+        self.audit_edits(node).await;
         self.audit_monitoring(node).await;
         self.guess(node).await;
         for user in self.list(node).await.iter().filter(|user| user["name"] != NAME) {

@@ -16,10 +16,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use futures_util::future::join;
 use madsim::task::spawn;
-use matrixkv::{
-    probe::Area,
-    types::{ClusterVersion, Rng},
-};
+use matrixkv::{probe::Area, types::Rng};
 use serde::{Deserialize, Serialize};
 
 use self::{
@@ -70,7 +67,7 @@ impl Workload for Rights {
         name: "users",
         weight: 3,
         knobs: |knobs, _| {
-            knobs.has_users = knobs.all_know(ClusterVersion::USERS);
+            knobs.has_users = true;
             knobs.set(Rights { changes_users: knobs.has_users, ..knobs.get() });
         },
         faults: &["restart", "power-loss", "isolate", "cut-leader", "duplicate", "stranger"],

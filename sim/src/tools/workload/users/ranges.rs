@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::join;
 use matrixkv::{
     api::watch::{Code, Event, Message, Parser, Position},
-    types::{ClusterVersion, Role},
+    types::Role,
 };
 use serde_json::json;
 
@@ -79,7 +79,7 @@ impl Users {
     /// Pages of one row end where a prefix ends, and the scan must go on in the next one.
     async fn scan_two_prefixes(&self, node: usize, address: &str) {
         self.demand(node, put(NAME, &Account { read: vec![MORE], ..account(OWN) }), 200).await;
-        let is_reverse = node % 2 == 1 && self.world.knobs().all_know(ClusterVersion::REVERSE_SCANS);
+        let is_reverse = node % 2 == 1;
         let position = if is_reverse { "reverse=true&end" } else { "start" };
         let (mut keys, mut start) = (Vec::new(), Some(String::new()));
         while let Some(from) = start.take().filter(|_| keys.len() <= READABLE.len()) {

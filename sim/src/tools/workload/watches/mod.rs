@@ -5,7 +5,7 @@ mod stream;
 mod subject;
 mod watcher;
 
-use matrixkv::{probe::Area, types::ClusterVersion};
+use matrixkv::probe::Area;
 use serde::{Deserialize, Serialize};
 
 use self::watcher::Watchers;
@@ -29,10 +29,7 @@ impl Workload for Watches {
         weight: 4,
         knobs: |knobs, rng| {
             knobs.set(Watches { watches: 3 });
-            // An older build does not know the key.
-            if knobs.all_know(ClusterVersion::RANGES) {
-                knobs.history_bytes = pick(rng, &[None, None, None, Some(1 << 10), Some(8 << 10)]);
-            }
+            knobs.history_bytes = pick(rng, &[None, None, None, Some(1 << 10), Some(8 << 10)]);
         },
         faults: &[
             "split-at",

@@ -19,7 +19,7 @@ use matrixkv::{
     api::watch::{Code, Event, Message, Position},
     client::Client as Program,
     env::within,
-    types::{ClusterVersion, KeyRange, Rng},
+    types::{KeyRange, Rng},
 };
 
 use super::{
@@ -176,7 +176,6 @@ impl Watcher {
                 self.read(watch, stream, leaves_at).await?
             }
             Err(Refusal { status: Some(400 | 403), why }) if !world.lost_its_folder(watch.node) => return Err(why),
-            Err(Refusal { status: Some(404), .. }) if !world.knobs().all_know(ClusterVersion::RANGES) => None,
             Err(Refusal { why, .. }) => Some(why),
         };
         match ended {
@@ -278,10 +277,6 @@ impl Watcher {
         let behind = match judged {
             Err(Wrong::Event(why)) => return Err(why),
             _ if due.is_none() => return Ok(false),
-            // A cluster with older builds may never get watches.
-            _ if watch.position.content().is_none() && !world.knobs().all_know(ClusterVersion::RANGES) => {
-                return Ok(true);
-            }
             _ if watch.position.content().is_none() => "it has not begun".into(),
             Err(Wrong::Behind(why)) => why,
             Ok(()) => match self.compare(watch).await {

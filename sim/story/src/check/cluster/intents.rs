@@ -13,8 +13,6 @@ use crate::check::{
     settings::Settings,
 };
 
-/// A part of the reason that a store gives for a damaged value, and for one of a staged snapshot.
-const BAD_VALUE: &str = "is damaged on this disk";
 const BAD_STAGED_VALUE: &str = "the staged value of";
 
 /// What the model knows of the cluster's history.
@@ -45,9 +43,6 @@ pub struct Intents {
     pub may_shrink: BTreeSet<ShardId>,
     /// The nodes that are to be members of Prophet.
     pub members: BTreeSet<usize>,
-    /// The members that a recovery has dropped during an upgrade. They join again only if the cluster had the version for
-    /// that.
-    pub dropped_members: BTreeSet<usize>,
     /// The stores whose removal was acknowledged, each with the time.
     pub removed_stores: Vec<(u64, Duration)>,
     /// The settings of the cluster.
@@ -62,8 +57,6 @@ pub struct Intents {
     pub waits_for_replicas: bool,
     /// The newest version that each node's build knows, once it has been started.
     pub builds: BTreeMap<usize, ClusterVersion>,
-    /// Whether the cluster may have a version that keeps no remnants.
-    pub may_lack_remnants: bool,
     /// Whether the nodes hold an upgrade that no administrator has finished.
     pub holds_upgrade: bool,
     /// The longest pause for a cut in a calm cluster, if the run has such a bound.
@@ -79,8 +72,6 @@ pub struct Intents {
 pub struct Damage {
     /// The replicas that are damaged and not destroyed yet, by node.
     pub replicas: BTreeSet<(usize, ShardId)>,
-    /// The nodes with a damaged value in a cluster that is too old to repair one. Such a cluster replaces the replica.
-    pub unrepairable: BTreeSet<usize>,
     /// The node with a damaged value in an arriving snapshot. If that is staged, its replica is replaced too.
     pub arriving: Option<usize>,
     /// Whether a bit has flipped in a long value.
@@ -104,7 +95,7 @@ impl Intents {
                 // The replica may have to go before its own store can take the next one.
                 self.may_shrink.insert(*shard);
                 let is_staged = why.contains(BAD_STAGED_VALUE) && self.damage.arriving == Some(node);
-                if is_staged || why.contains(BAD_VALUE) && self.damage.unrepairable.remove(&node) {
+                if is_staged {
                     self.damage.replicas.insert((node, *shard));
                 }
             }

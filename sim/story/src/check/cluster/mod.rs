@@ -150,11 +150,8 @@ impl ClusterModel {
         self.rivals.fact(node, at, fact);
         self.folders.fact(node, fact);
         self.intents.fact(node, fact);
-        if let Fact::Opened { shard: ShardId::METADATA, replica, .. } = *fact
-            && self.member_replicas.insert(node, replica) != Some(replica)
-            && self.intents.dropped_members.remove(&node)
-        {
-            self.intents.members.insert(node);
+        if let Fact::Opened { shard: ShardId::METADATA, replica, .. } = *fact {
+            self.member_replicas.insert(node, replica);
         }
     }
 

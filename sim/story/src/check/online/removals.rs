@@ -22,7 +22,7 @@ impl Check for Removals {
     }
 
     fn fact(&mut self, Seen { node, fact, model, .. }: Seen) -> Found {
-        let (shard, ranges) = model.copies.given_up(node, fact).filter(|_| !model.intents.may_lack_remnants)?;
+        let (shard, ranges) = model.copies.given_up(node, fact)?;
         let own = model.shards.newest(shard).or(model.shards.ended(shard)).map(|own| own.range.clone());
         let kept = Vec::from_iter(model.copies.remnants_on(node).iter().cloned().chain(own));
         let left = ranges.iter().flat_map(|range| range.without(kept.clone()));
