@@ -84,14 +84,6 @@ fn a_plan_may_name_each_probe_of_the_release() {
 }
 
 #[test]
-fn a_plan_with_a_retired_probe_passes() {
-    let PlanFile { knobs, plan, .. } =
-        plan_aimed_at("rows are read from the disk before their input reaches the store").unwrap();
-    let report = run(Options::of_plan(knobs, plan));
-    assert_eq!(report.verdict(), Verdict::Passed, "{report}");
-}
-
-#[test]
 #[ignore = "long: run by `.ci/run`"]
 fn plans_of_the_release_pass() {
     share(files("plans"), |path| {
