@@ -295,6 +295,9 @@ pub struct Knobs {
     /// Whether clients speak the Redis protocol wherever they can, and not only where they must.
     #[serde(default)]
     pub speaks_redis: bool,
+    /// Whether the nodes keep the order of a Redis pipeline only within each shard (`[redis] pipeline-order`).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub orders_by_shard: bool,
     /// Clients that read and write keys through etcd's API, beside watchers and holders of leases. With 0 the nodes do
     /// not serve it.
     #[serde(default)]

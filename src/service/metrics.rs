@@ -76,8 +76,6 @@ pub(crate) enum RedisEvent {
     SelectRefused,
     /// Such a connection has tried to delete all keys.
     FlushRefused,
-    /// A command on several keys ran one key at a time.
-    NotAtomic,
     /// The node could serve nothing, and has closed the port.
     PortClosed,
 }

@@ -74,6 +74,7 @@ mod redis;
 mod redis_costs;
 mod redis_failover;
 mod redis_limits;
+mod redis_pipelines;
 mod redis_replies;
 mod rejoining;
 mod releases;

@@ -51,8 +51,8 @@ fn pipelines_are_longer_than_the_memory_for_requests_and_replies() {
 
     // The replies to one pipeline may be longer than the memory, but not one reply.
     let mget = |count| Vec::from_iter(["MGET"].into_iter().chain(keys.iter().take(count).map(String::as_str)));
-    begins(&ask(&mut line, &mget(300)), "-ERR the values have more than 16777216 bytes");
-    begins(&ask(&mut line, &mget(100)), &format!("*100\r\n{}", text(&value("k000"))));
+    begins(&ask(&mut line, &mget(300)), "-ERR a transaction reads more than 8388608 bytes");
+    begins(&ask(&mut line, &mget(80)), &format!("*80\r\n{}", text(&value("k000"))));
     let long = "v".repeat(3 * MB);
     for key in &keys[..8] {
         within("a value is written", || ask(&mut line, &["SET", key, &long]) == OK);
@@ -106,13 +106,25 @@ fn short_requests_take_little_memory_and_time() {
         reply.starts_with("-LOADING") && reply.contains("limits.memory-max")
     });
     assert_eq!(line.ask("SET short v"), OK);
+    // The writes that follow a refused one are refused too, and reads go on.
+    let commands = ["SET short w\r\n", &set, "SET short x\r\n", "GET short\r\n"].map(String::from);
+    let mut replies = Vec::new();
+    within("a long write of a pipeline finds no memory", || {
+        holders.push(connect(&node));
+        holders.last_mut().unwrap().0.write_all(&set.as_bytes()[..7 * MB]).unwrap();
+        replies = pipeline(&mut line, &commands);
+        replies[1].starts_with("-NOTDONE")
+    });
+    assert!(replies[2].ends_with("an earlier write of this pipeline has failed\r\n"), "{replies:?}");
+    assert_eq!([&replies[0], &replies[3]], [OK, &text("w")]);
+    assert_eq!(line.ask("SET short y"), OK);
     drop(holders);
     within("there is memory again", || ask(&mut line, &["ECHO", &set[..7 * MB]]).starts_with('$'));
     node.stop();
 }
 
 #[test]
-fn too_many_keys_are_refused_or_written_one_by_one() {
+fn a_command_with_many_keys_is_a_transaction_or_is_refused() {
     needs_linux!();
     let folder = Folder::new();
     let node = start_with(&folder, &format!("{CAPPED}{SHARDS}"));
@@ -125,17 +137,12 @@ fn too_many_keys_are_refused_or_written_one_by_one() {
         assert!(ask(&mut line, &with(first, 100_000)).ends_with("or 65536 arguments\r\n"));
     }
     assert_eq!(transaction(&mut line, "SET a 1", &[], 0), "*-1\r\n", "the WATCH has failed");
-    begins(&ask(&mut line, &with(&["MSETNX"], 2050)), "-ERR nothing is done: a transaction has 1025 keys");
-    begins(
-        &ask(&mut line, &with(&["EVAL", "return", "1025"], 1025)),
-        "-ERR nothing is done: a transaction has 1025 keys",
-    );
-    begins(&transaction(&mut line, &with(&["MSET"], 2050).join(" "), &[], 0), "-ERR nothing is done");
     assert_eq!(line.ask("DBSIZE"), ":0\r\n");
-    assert_eq!(ask(&mut line, &with(&["MSETNX"], 2048)), ":1\r\n");
-    assert_eq!(ask(&mut line, &with(&["MSET"], 2050)), OK);
-    assert_eq!(ask(&mut line, &with(&["DEL"], 2050)), ":1025\r\n");
-    begins(&ask(&mut line, &with(&["WATCH"], 1025)), "-ERR WATCH of 1025 keys");
+    assert_eq!(ask(&mut line, &with(&["MSETNX"], 6000)), ":1\r\n");
+    assert_eq!(ask(&mut line, &with(&["EVAL", "return #KEYS", "3000"], 3000)), ":3000\r\n");
+    assert_eq!(ask(&mut line, &with(&["WATCH"], 3000)), OK);
+    assert_eq!(transaction(&mut line, &with(&["MSET"], 6000).join(" "), &[], 0), "*1\r\n+OK\r\n");
+    assert_eq!(ask(&mut line, &with(&["DEL"], 6000)), ":3000\r\n");
     assert!(peak(&node) < PEAK_MAX, "{} MB", peak(&node) / MB);
     node.stop();
 }

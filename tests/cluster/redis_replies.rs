@@ -157,16 +157,11 @@ fn the_administrator_learns_what_a_client_does_not_notice() {
     line.send(b"SELECT 1\r\nSELECT 2\r\nFLUSHDB\r\n");
     assert!([line.reply(), line.reply(), line.reply()][2].contains("REDIS_CACHE_DB"));
     assert_eq!(line.ask("SELECT 0"), "+OK\r\n");
-    let words = |count, value| (0..count).map(|key| format!(" k{key} {value}")).collect::<String>();
-    assert_eq!(line.ask(&format!("MSET{}", words(1024, "v"))), "+OK\r\n");
-    assert_eq!(line.ask(&format!("MSET{}", words(1025, "v"))), "+OK\r\n");
-    assert_eq!(line.ask(&format!("EXISTS{}", words(1025, ""))), ":1025\r\n");
     let metrics = node.request("GET", "/metrics", b"").body;
-    for (event, count) in [("select_refused", 1), ("flush_refused", 1), ("not_atomic", 2)] {
+    for (event, count) in [("select_refused", 1), ("flush_refused", 1)] {
         assert!(metrics.contains(&format!("matrixkv_redis_events_total{{event=\"{event}\"}} {count}\n")), "{metrics}");
     }
     node.wait_for_log("selects a database other than 0");
-    node.wait_for_log("is not atomic");
     node.stop();
 }
 

@@ -32,6 +32,7 @@ const OTHER_VALUES: &[(&str, &str)] = &[
     ("restored", "\"monday\""),
     ("redis.addr", r#""127.0.0.1:6379""#),
     ("redis.advertise-addr", "\"node0:7000\"\nredis.addr = \"127.0.0.1:6379\""),
+    ("redis.pipeline-order", r#""shard""#),
     ("etcd.addr", r#""127.0.0.1:2479""#),
     ("etcd.advertise-addr", "\"node0:7000\"\netcd.addr = \"127.0.0.1:2479\""),
     ("etcd.auto-compaction-retention", r#""5m""#),

@@ -18,6 +18,11 @@ impl Knobs {
         format!("merge-after = \"{millis}ms\"\nsplit-load = {load}\n")
     }
 
+    fn redis_section(&self, Place { bind, port, .. }: Place) -> String {
+        let order = if self.orders_by_shard { "pipeline-order = \"shard\"\n" } else { "" };
+        format!("[redis]\naddr = \"{bind}:{}\"\n{order}", port + REDIS)
+    }
+
     fn etcd_api_section(&self, Place { bind, host, port, .. }: Place) -> String {
         if !self.has_etcd() {
             return String::new();
@@ -112,7 +117,7 @@ impl Knobs {
             reserve = self.disk_reserve(),
             raft = port + 1,
             client = port + 2,
-            redis = format!("[redis]\naddr = \"{bind}:{}\"\n", port + REDIS),
+            redis = self.redis_section(place(node)),
             // Several nodes without TLS take users only on a trusted network.
             security = if self.has_users { "[security]\ntrusted-networks = [\"127.0.0.0/8\"]\n" } else { "" },
             etcd_api = self.etcd_api_section(place(node)),

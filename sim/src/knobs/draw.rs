@@ -200,6 +200,7 @@ impl Knobs {
             old_version: None,
             // Older builds refuse most of it.
             speaks_redis: !old_builds && seeded_rng(seed, "redis").chance(0.4),
+            orders_by_shard: false,
             etcd_clients: 0,
             etcd_retention: Duration::ZERO,
             has_users,

@@ -117,6 +117,10 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         Bug::ResentDecisionAborts => {
             (&[Transactions, Linearizable], &[Scenario("transactions::connections_break_under_decisions")])
         }
+        Bug::ScriptTimeOfNode => (&[Answer], &[Scenario("transactions::scripts_get_the_time_of_their_shard")]),
+        Bug::OvertakeInPipeline | Bug::PipelineReadsOnce => {
+            (&[Linearizable], &[Scenario("transactions::pipelines_keep_their_order_across_shards")])
+        }
         Bug::ReadOnce | Bug::CountLatePause | Bug::CutIgnoresAnchor => {
             (&[Transactions], &[Scenario("transactions::readers_reach_one_shard_late")])
         }
@@ -498,7 +502,6 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         | Bug::ReuseVersions
         | Bug::WalkTooSoon
         | Bug::ResumeLostExport
-        | Bug::OvertakeInPipeline
         | Bug::KeepLogin
         | Bug::IgnorePromise => (ANY, &[Seeds]),
     }

@@ -5,9 +5,10 @@ use std::time::Duration;
 use matrixkv::types::ClusterVersion;
 use matrixkv_sim::{
     check::Moment,
-    fault::{AtMoment, BadLink, Harm, Reset},
+    fault::{AtMoment, BadLink, Harm, Reset, WallClockStep},
     knobs::{Clients, KeyShape, Knobs, Links, Mix},
     plan::Plan,
+    target::Target,
     workload::Transactions,
 };
 
@@ -93,6 +94,46 @@ fn plain_scans_meet_transactions_at_version_17() {
 
 fn with_stripes(knobs: Knobs) -> Knobs {
     knobs.with(Transactions { transaction_round: millis(200), writes_stripes: true, ..Transactions::default() })
+}
+
+/// Redis pipelines write and read keys of two shards. The requests of one node reach one shard long after the other.
+fn must_keep_pipelines_in_order(knobs: Knobs) {
+    let pipelines = Transactions { transaction_round: secs(60), writes_pipelines: true, ..Transactions::default() };
+    let knobs = Knobs { tick: millis(100), ..knobs }.with(pipelines);
+    let links = Links { latency: (millis(60), millis(70)), ..knobs.links };
+    let slow_link = |n| BadLink { from: n as usize, to: (n as usize + 1) % 3, links, lasts: secs(12) };
+    let plan = repeated(secs(4), secs(12), 3, slow_link);
+    let report = must_hold(knobs, Plan { heal_at: secs(40), end_at: secs(40), ..plan });
+    at_least(&report, "pipelines judged", 100);
+    assert!(report.counters.reaches("a stretch of a pipeline writes to several shards").runs > 0, "{report}");
+}
+
+#[test]
+#[ignore = "long: run by `.ci/run`"]
+pub fn pipelines_keep_their_order_across_shards() {
+    must_keep_pipelines_in_order(dense(5, (1, 3), secs(5)));
+}
+
+#[test]
+#[ignore = "long: run by `.ci/run`"]
+fn pipelines_keep_their_order_while_an_upgrade_is_held() {
+    let knobs = dense(6, (1, 3), secs(5));
+    must_keep_pipelines_in_order(Knobs {
+        old_builds: true,
+        old_version: Some(ClusterVersion(17)),
+        holds_upgrade: true,
+        ..knobs
+    });
+}
+
+/// The wall clock of one node is an hour ahead, and scripts on one key run on all nodes in turn.
+#[test]
+pub fn scripts_get_the_time_of_their_shard() {
+    let times = Transactions { transaction_round: secs(60), reads_script_time: true, ..Transactions::default() };
+    let knobs = Knobs { tick: millis(100), ..dense(7, (1, 3), secs(5)) }.with(times);
+    let plan = Plan::empty(secs(24)).with(secs(5), WallClockStep { node: Target::Node(1), seconds: 3600 });
+    let report = must_hold(knobs, Plan { heal_at: secs(6), ..plan });
+    at_least(&report, "times of scripts compared", 6);
 }
 
 /// Answers to decisions are lost with their connections, so coordinators send them again.

@@ -119,6 +119,10 @@ configuration! {
         /// address
         redis_advertise_addr: Option<String> = "redis.advertise-addr",
             Found("redis.addr, with the advertised host for all interfaces"), Address;
+        /// which commands of a connection take effect in their order: all, or only those with a key in the same shard,
+        /// which is faster across shards
+        redis_pipeline_order: String = "redis.pipeline-order",
+            Value(r#""connection""#), OneOf(&["connection", "shard"]);
         /// listen address for clients of etcd, with gRPC and the JSON gateway
         etcd_addr: Option<String> = "etcd.addr", Found("none, and the API of etcd is off"), Address;
         /// the client URL of this node in the list of members

@@ -231,8 +231,12 @@ bugs! {
     WalkTooSoon = "walk-before-own-term",
     /// An export whose view is gone goes on in a new view, instead of being refused.
     ResumeLostExport = "resume-lost-export",
-    /// A command of a pipeline that had to wait for its key does not make later commands on that key wait.
+    /// The commands of a pipeline keep their order only within each shard, whatever the setting is.
     OvertakeInPipeline = "overtake-in-pipeline",
+    /// A pipeline reads the keys of several shards only once.
+    PipelineReadsOnce = "pipeline-reads-once",
+    /// `TIME` in a script shows the wall clock of the node that runs it.
+    ScriptTimeOfNode = "script-time-of-node",
     /// A Redis connection keeps the rights that its user had at `AUTH`.
     KeepLogin = "keep-rights-of-login",
     /// Prophet expects a store's heartbeats at the interval of the present settings, not at the one it promised.

@@ -255,7 +255,7 @@ pub enum Fact {
         index: u64,
         /// The number of the command within the entry.
         command: u32,
-        /// The number of changes that this command has made to the key just before. Those of a counter share a command.
+        /// The number of changes that this command has made to the key before. Those of a pipeline share a command.
         step: u32,
         /// The change.
         change: RowChange,

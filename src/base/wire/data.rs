@@ -152,7 +152,7 @@ impl Op {
         match self {
             Op::Read(_) | Op::Scan { .. } | Op::Export { .. } => true,
             Op::Write(_) | Op::Split { .. } => false,
-            Op::Txn(op) => matches!(**op, TxnOp::Look(_)),
+            Op::Txn(op) => matches!(**op, TxnOp::Look(_) | TxnOp::LookWithTime(_)),
             Op::Range(op) => op.is_read(),
         }
     }

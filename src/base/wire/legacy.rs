@@ -317,6 +317,8 @@ enum ReplyForm<'a> {
     Txn(Cow<'a, TxnAnswer>),
     Range(Cow<'a, RangeAnswer>),
     Counted(u64, Cow<'a, Option<Bytes>>),
+    /// With the Unix time of the shard.
+    TxnAt(Cow<'a, TxnAnswer>, u64),
 }
 
 impl ReplyForm<'_> {
@@ -337,11 +339,20 @@ impl ReplyForm<'_> {
                     None => ReplyForm::Exported(page),
                 }
             }
-            DataReply::Done(Answer::Txn(answer)) => ReplyForm::Txn(Borrowed(answer)),
+            DataReply::Done(Answer::Txn(answer)) => ReplyForm::of_txn(answer),
             DataReply::Done(Answer::Range(answer)) => ReplyForm::Range(Borrowed(answer)),
             DataReply::Refused(refusal) => ReplyForm::Refused(Borrowed(refusal)),
             DataReply::Unknown(why) => ReplyForm::Unknown(Borrowed(why)),
         }
+    }
+
+    fn of_txn(answer: &TxnAnswer) -> ReplyForm<'_> {
+        if let TxnAnswer::Seen(seen) = answer
+            && let Some(unix_time) = seen.first().and_then(|seen| seen.unix_time)
+        {
+            return ReplyForm::TxnAt(Borrowed(answer), unix_time);
+        }
+        ReplyForm::Txn(Borrowed(answer))
     }
 
     fn of_found(found: Option<&Found>, detail: ReadDetail) -> ReplyForm<'_> {
@@ -384,6 +395,11 @@ impl ReplyForm<'_> {
             ReplyForm::Exported(page) => exported(page, None),
             ReplyForm::ExportedTimed(page, ttls) => exported(page, Some(ttls.into_owned())),
             ReplyForm::Txn(answer) => Answer::Txn(answer.into_owned()),
+            ReplyForm::TxnAt(answer, unix_time) => {
+                let mut answer = answer.into_owned();
+                answer.set_unix_time(unix_time);
+                Answer::Txn(answer)
+            }
             ReplyForm::Range(answer) => Answer::Range(answer.into_owned()),
         })
     }

@@ -59,7 +59,7 @@ pub use health::{Health, Oversight, Problem, ProblemCode, Severity};
 pub use key::{Found, Judged, Read, ReadDetail, RecentWrite, Ttl, Value, Versioned, When, Write, WriteDetail, Written};
 pub use knowledge::{Inventory, Knowledge, Policy};
 pub use nodes::{EtcdPort, MemberInfo, StoreInfo, StoreState};
-pub use program::{Change, KEYS_MAX, KeyUse, Program, Ran, Slot, Step, StepResult, Test};
+pub use program::{Change, KEYS_MAX, KeyUse, LARGE_KEYS_MAX, Program, Ran, Slot, Step, StepResult, Test};
 pub use prophet::{
     AdminRequest, Decision, JoinReply, JoinRequest, Leaderless, MembershipAsk, OperatorEnd, OperatorInfo,
     ProphetRefusal, ProphetReply, ProphetRequest, Recovery, ServedKeys, ShardHeartbeat, ShardOrder, ShardStep,

@@ -63,7 +63,12 @@ impl TxnOp {
                 keys.iter_mut().for_each(|(_, effect)| in_effect(effect))
             }
             TxnOp::SettleMany(keys) => keys.iter_mut().for_each(|(_, (_, effect))| in_effect(effect)),
-            TxnOp::Look(_) | TxnOp::Lock(_) | TxnOp::Resolve(_) | TxnOp::Forget(_) | TxnOp::Inquire(..) => {}
+            TxnOp::Look(_)
+            | TxnOp::LookWithTime(_)
+            | TxnOp::Lock(_)
+            | TxnOp::Resolve(_)
+            | TxnOp::Forget(_)
+            | TxnOp::Inquire(..) => {}
         }
     }
 }

@@ -8,8 +8,11 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::{Edit, Found, Ttl, When, WriteId, encode, encoded_bytes, shared};
 
-/// Keys of one transaction.
+/// Keys of one transaction, and of one request to read, lock or release keys.
 pub const KEYS_MAX: usize = 1024;
+/// Keys of a transaction of the Redis protocol, since [`crate::types::ClusterVersion::SAFE_DEFAULTS`]. No command has
+/// more arguments.
+pub const LARGE_KEYS_MAX: usize = 65_536;
 /// The steps of a program may copy this many longest values, or as many megabytes.
 const GROWTH_MAX: u64 = 4;
 

@@ -8,8 +8,8 @@ use bytes::Bytes;
 
 use super::{
     Activity, Body, CutStep, DataReply, DataRequest, DiskReply, Forward, Forwarded, JoinReply, KEYS_MAX, Knowledge,
-    Leaderless, MemberInfo, News, Op, Poll, ProphetReply, ProphetRequest, RaftMessage, RangeOp, Removal, Request,
-    Response, RestoreAnswer, ShardHeartbeat, ShardOrder, ShardStep, StoreInfo, StoreOrders, TxnOp,
+    LARGE_KEYS_MAX, Leaderless, MemberInfo, News, Op, Poll, ProphetReply, ProphetRequest, RaftMessage, RangeOp,
+    Removal, Request, Response, RestoreAnswer, ShardHeartbeat, ShardOrder, ShardStep, StoreInfo, StoreOrders, TxnOp,
 };
 use crate::types::{Epoch, KeyRange, Shard, ShardRoute};
 
@@ -152,15 +152,16 @@ fn operation(op: &Op) -> bool {
 
 /// The primary lock is one more key, and is not among those that a decision settles.
 fn transaction(op: &TxnOp) -> bool {
-    let are_keys_sound = || op.keys().is_sorted_by(|a, b| a < b) && (1..=KEYS_MAX + 1).contains(&op.keys().count());
+    let are_keys_sound =
+        |max: usize| op.keys().is_sorted_by(|a, b| a < b) && (1..=max + 1).contains(&op.keys().count());
     match op {
         TxnOp::Run(..) => op.keys().next().is_some(),
-        TxnOp::RunSteps(program) => {
-            !program.then.is_empty() && program.conditions.is_empty() && program.otherwise.is_empty()
+        TxnOp::RunSteps(program) => !program.then.is_empty() && program.otherwise.is_empty(),
+        TxnOp::Look(_) | TxnOp::LookWithTime(_) | TxnOp::Lock(_) | TxnOp::Settle(..) | TxnOp::Forget(_) => {
+            are_keys_sound(KEYS_MAX)
         }
-        TxnOp::Look(_) | TxnOp::Lock(_) | TxnOp::Settle(..) | TxnOp::Forget(_) => are_keys_sound(),
         TxnOp::SettleMany(keys) => op.keys().is_sorted() && (1..=KEYS_MAX).contains(&keys.len()),
-        TxnOp::Decide(owner, _) => are_keys_sound() && op.keys().all(|key| *key != owner.primary),
+        TxnOp::Decide(owner, _) => are_keys_sound(LARGE_KEYS_MAX) && op.keys().all(|key| *key != owner.primary),
         TxnOp::Resolve(owner) | TxnOp::Inquire(owner, _) => number(owner.id.number),
         TxnOp::Commit(owner, program, locked) => {
             let keys = program.sorted_uses();

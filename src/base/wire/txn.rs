@@ -8,7 +8,7 @@ use std::{fmt, ops::Range, time::Duration};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{Change, Found, Judged, KeyUse, Program, Ran, Remember, Replay, Slot, Step, WriteId, shared};
+use super::{Change, Found, Judged, KEYS_MAX, KeyUse, Program, Ran, Remember, Replay, Slot, Step, WriteId, shared};
 use crate::types::{ClusterVersion, Incarnation, ShardId, StoreId};
 
 /// Steps of a program that may copy a value before it counts as multiplying them.
@@ -55,6 +55,10 @@ pub struct Seen {
     /// Whether a transaction may have written the key without that showing yet, or the key's TTL is over. Never
     /// set for the owner of the key's lock.
     pub is_in_doubt: bool,
+    /// The Unix time in milliseconds by the shard's clock, in the answer to [`TxnOp::LookWithTime`] or [`TxnOp::Lock`]
+    /// since [`ClusterVersion::SAFE_DEFAULTS`]. A reply carries it once for all keys, and no log has it.
+    #[serde(skip)]
+    pub unix_time: Option<u64>,
 }
 
 impl Seen {
@@ -148,9 +152,12 @@ pub enum TxnOp {
     /// As [`TxnOp::Resolve`], and tell whether a [`TxnOp::Decide`] or a [swap](TxnOp::is_swap) has committed, also if
     /// its primary lock is gone. The commit would have left the shard at this revision or a later one.
     Inquire(LockOwner, u64),
-    /// Run the steps of a program without conditions one after the other, each as a write of its own. It ends before a
-    /// step that fails, unless that is the first one. The answer has the results of the steps that are done.
+    /// If the conditions of a program hold, run its steps one after the other, each as a write of its own. It ends
+    /// before a step that fails, unless that is the first one. The answer has the results of the steps that are done.
+    /// Conditions need [`ClusterVersion::SAFE_DEFAULTS`], and there is no other branch.
     RunSteps(Program),
+    /// As [`TxnOp::Look`], with [`Seen::unix_time`]. Only the leader answers it.
+    LookWithTime(Vec<(Bytes, bool)>),
 }
 
 impl TxnOp {
@@ -160,6 +167,9 @@ impl TxnOp {
     /// The first version of a cluster whose nodes know it.
     pub fn since(&self) -> ClusterVersion {
         match self {
+            TxnOp::LookWithTime(_) => ClusterVersion::SAFE_DEFAULTS,
+            TxnOp::RunSteps(program) if !program.conditions.is_empty() => ClusterVersion::SAFE_DEFAULTS,
+            TxnOp::Decide(_, keys) if keys.len() > KEYS_MAX + 1 => ClusterVersion::SAFE_DEFAULTS,
             // A transaction decides and settles only with an id that it has locked its keys with.
             TxnOp::Run(_, Some(id)) | TxnOp::Lock(Take { write_id: Some((_, id)), .. }) if id.has_name() => {
                 ClusterVersion::SAFE_DEFAULTS
@@ -228,7 +238,7 @@ impl TxnOp {
 
     fn listed_key(&self, place: usize) -> Option<&Bytes> {
         match self {
-            TxnOp::Look(keys) => keys.get(place).map(|(key, _)| key),
+            TxnOp::Look(keys) | TxnOp::LookWithTime(keys) => keys.get(place).map(|(key, _)| key),
             TxnOp::Lock(take) => take.keys.get(place).map(|(key, _)| key),
             TxnOp::Decide(_, keys) | TxnOp::Settle(_, keys) => keys.get(place).map(|(key, _)| key),
             TxnOp::SettleMany(keys) => keys.get(place).map(|(key, _)| key),
@@ -334,6 +344,17 @@ pub enum TxnAnswer {
     Outcome(Option<bool>),
     /// As [`TxnAnswer::Remembered`]: whether the conditions of the earlier request held, and its results.
     Replayed(bool, Replay),
+}
+
+impl TxnAnswer {
+    /// Gives the keys that it has seen the Unix time of their shard.
+    pub fn set_unix_time(&mut self, unix_time: u64) {
+        if let TxnAnswer::Seen(keys) = self {
+            for seen in keys {
+                seen.unix_time = Some(unix_time);
+            }
+        }
+    }
 }
 
 /// Keys of one shard that a transaction has kept locked for longer than it should need.

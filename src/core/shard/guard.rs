@@ -423,6 +423,7 @@ impl Guarded {
             revision,
             removed: removed.max(self.deleted_at),
             is_in_doubt,
+            unix_time: None,
         }
     }
 }

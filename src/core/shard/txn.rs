@@ -24,8 +24,8 @@ use crate::{
     threshold::{Threshold, threshold},
     types::Cause,
     wire::{
-        Change, Effect, Found, Judged, LockOwner, Program, Ran, Remember, Replay, Seen, Settlements, Slot, Step, Take,
-        Ttl, TxnAnswer, TxnId, TxnOp, WriteId, encoded_bytes,
+        Change, Effect, Found, Judged, LockOwner, Program, Ran, Remember, Replay, Seen, Settlements, Slot, Take, Ttl,
+        TxnAnswer, TxnId, TxnOp, WriteId, encoded_bytes,
     },
 };
 
@@ -58,6 +58,8 @@ struct Applying<'a> {
     batch: &'a mut Batch,
     /// Bytes of the whole rows that it has read.
     bytes: u64,
+    /// Bytes of the steps that follow the present one in a [`TxnOp::RunSteps`].
+    later_bytes: usize,
     released: Vec<Bytes>,
     dues: Vec<(Bytes, u64)>,
 }
@@ -72,10 +74,11 @@ impl KvMachine {
             return Ok(Reply::Crowded);
         }
         self.learn_time(proposal.time);
-        let mut applying = Applying { machine: self, batch, bytes: 0, released: Vec::new(), dues: Vec::new() };
+        let mut applying =
+            Applying { machine: self, batch, bytes: 0, later_bytes: 0, released: Vec::new(), dues: Vec::new() };
         let answer = match op {
             TxnOp::Run(program, id) => applying.run(&program, id, &[], proposal.value_bytes_max)?,
-            TxnOp::RunSteps(program) => applying.run_steps(program.then, proposal.value_bytes_max)?,
+            TxnOp::RunSteps(program) => applying.run_steps(program, proposal.value_bytes_max)?,
             TxnOp::Commit(owner, program, locked) => {
                 applying.commit(owner, &program, &locked, proposal.value_bytes_max)?
             }
@@ -90,7 +93,7 @@ impl KvMachine {
             TxnOp::Resolve(owner) => Ok(applying.resolve(owner)?),
             TxnOp::Inquire(owner, revision) => Ok(applying.inquire(owner, revision)?),
             TxnOp::Forget(primaries) => Ok(TxnAnswer::Settled(applying.settle(&primaries, |id| (*id, None))?)),
-            TxnOp::Look(_) => Err(Reply::Invalid("a read is no command".into())),
+            TxnOp::Look(_) | TxnOp::LookWithTime(_) => Err(Reply::Invalid("a read is no command".into())),
         };
         let Applying { released, dues, bytes, .. } = applying;
         self.entry_bytes += bytes;
@@ -201,7 +204,7 @@ impl Applying<'_> {
             let own_id = id.filter(|(_, of)| *of == open.key).map(|(id, _)| id);
             if change.is_some() || own_id.is_some_and(WriteId::is_kept_in_row) {
                 let remember = own_id.map_or(Remember::Nothing, |id| Remember::Branch(id, ran.is_then));
-                self.batch.applies_part(later_bytes + locked_bytes);
+                self.batch.applies_part(later_bytes + locked_bytes + self.later_bytes);
                 self.write(open, Some(Effect { version, change, remember }))?;
             }
         }
@@ -215,9 +218,18 @@ impl Applying<'_> {
     }
 
     /// Each step has a revision of its own, so a watch hears of them all.
-    fn run_steps(&mut self, steps: Vec<Step>, value_bytes_max: u64) -> Result<Result<TxnAnswer, Reply>, EngineError> {
+    fn run_steps(&mut self, program: Program, value_bytes_max: u64) -> Result<Result<TxnAnswer, Reply>, EngineError> {
+        let Program { conditions, then: steps, .. } = program;
+        if !conditions.is_empty() {
+            let tested = self.run(&Program { conditions, ..Program::default() }, None, &[], value_bytes_max)?;
+            if !matches!(tested, Ok(TxnAnswer::Ran(Ran { is_then: true, .. }))) {
+                return Ok(tested);
+            }
+        }
         let mut results = Vec::with_capacity(steps.len());
+        self.later_bytes = steps.iter().map(encoded_bytes).sum();
         for step in steps {
+            self.later_bytes -= encoded_bytes(&step);
             match self.run(&Program { then: vec![step], ..Program::default() }, None, &[], value_bytes_max)? {
                 Ok(TxnAnswer::Ran(ran)) => results.extend(ran.results.into_iter().flatten()),
                 refused if results.is_empty() => return Ok(refused),
@@ -316,6 +328,7 @@ impl Applying<'_> {
                 revision: open.row.lock.as_ref().and_then(|lock| lock.reserved).unwrap_or(revision),
                 removed: self.machine.last_removal(open.key),
                 is_in_doubt: false,
+                unix_time: None,
             });
         }
         Ok(Ok(TxnAnswer::Seen(seen)))

@@ -21,6 +21,7 @@ mod requests;
 mod reservation;
 mod reserved;
 mod scans;
+mod stretches;
 mod subject;
 mod txn;
 mod users;

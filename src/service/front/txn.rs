@@ -14,7 +14,10 @@ use crate::{
     etcd_layer::{fence_appliers, rows::is_reserved_key},
     txn::Length,
     txn::Locks,
-    wire::{Change, KEYS_MAX, KeyUse, Program, Ran, Seen, Step, StepResult, Test, When, Write, WriteId, encoded_bytes},
+    types::ClusterVersion,
+    wire::{
+        Change, KEYS_MAX, KeyUse, LARGE_KEYS_MAX, Program, Ran, Seen, Step, Test, When, Write, WriteId, encoded_bytes,
+    },
 };
 
 /// Bytes of a tool's transaction on the rows of the etcd layer, up to which it may use the reserve of a full disk.
@@ -28,13 +31,29 @@ pub struct LockedKeys<E: Env> {
 
 impl<E: Env> Front<E> {
     /// Runs a program. With an `id`, a copy of the request changes nothing, and gets the same results.
-    pub async fn transact(&self, program: Program, id: Option<WriteId>) -> Result<Ran, Error> {
+    pub fn transact(&self, program: Program, id: Option<WriteId>) -> impl Future<Output = Result<Ran, Error>> {
+        self.transact_within(program, id, KEYS_MAX)
+    }
+
+    /// Runs a program with up to [`Self::large_transaction_keys_max`] keys.
+    pub(crate) fn transact_large(&self, program: Program) -> impl Future<Output = Result<Ran, Error>> {
+        self.transact_within(program, None, self.large_transaction_keys_max())
+    }
+
+    /// The keys that a transaction of the Redis protocol may have. Its clients cannot divide a command and keep it
+    /// atomic.
+    pub(crate) fn large_transaction_keys_max(&self) -> usize {
+        if self.router.lacks(ClusterVersion::SAFE_DEFAULTS) { KEYS_MAX } else { LARGE_KEYS_MAX }
+    }
+
+    async fn transact_within(&self, program: Program, id: Option<WriteId>, keys_max: usize) -> Result<Ran, Error> {
         let id = id.map(|id| self.own_id(id, program.uses().map(|(key, _)| key.len()).max().unwrap_or(0)));
         if self.has_etcd_rows && program.uses().any(|(key, _)| is_reserved_key(key)) {
             return Box::pin(self.transact_for_tool(program, id)).await;
         }
-        let run =
-            self.transactions.prepare(program, id, Length::Short, |program, uses| self.check_program(program, uses))?;
+        let run = self
+            .transactions
+            .prepare(program, id, Length::Short, |program, uses| self.check_program(program, uses, keys_max))?;
         let subject = Subject(run.keys().next().cloned().unwrap_or_default(), run.program().bytes());
         let may_write = || run.program().uses().any(|(_, key_use)| key_use.may_write);
         let send = || self.measured_on("txn", subject, |ran: &Ran| encoded_bytes(ran), self.transactions.run(&run));
@@ -44,26 +63,15 @@ impl<E: Env> Front<E> {
         send().await
     }
 
-    /// Runs steps on `key` in one commit, each as a write of its own. Gives the results of the first ones, which are
-    /// done. The others have not happened.
-    pub(crate) async fn write_each(&self, key: &Bytes, steps: Vec<Step>) -> Result<Vec<StepResult>, Error> {
-        if is_reserved_key(key) {
-            return Ok(Vec::new());
-        }
-        let program = Program { then: steps, ..Program::default() };
-        self.check_program(&program, &program.sorted_uses())?;
-        let subject = Subject(key.clone(), program.bytes());
-        self.measured_on("txn", subject, encoded_bytes, self.transactions.run_each(program)).await
-    }
-
     /// Runs a tool's program on the rows of the etcd layer.
     async fn transact_for_tool(&self, program: Program, id: Option<WriteId>) -> Result<Ran, Error> {
         // A tool must write the head of a keyspace before it can delete the keyspace, and so cure a full disk.
         let may_use_reserve = program.bytes() <= HEAD_BYTES_MAX;
         let steps = program.then.len();
         let program = fence_appliers(program);
-        let run =
-            self.transactions.prepare(program, id, Length::Short, |program, uses| self.check_program(program, uses))?;
+        let run = self
+            .transactions
+            .prepare(program, id, Length::Short, |program, uses| self.check_program(program, uses, KEYS_MAX))?;
         let subject = Subject(run.keys().next().cloned().unwrap_or_default(), run.program().bytes());
         let may_write = run.program().uses().any(|(_, key_use)| key_use.may_write);
         let request = async {
@@ -81,25 +89,31 @@ impl<E: Env> Front<E> {
         Ok(ran)
     }
 
-    fn check_program(&self, program: &Program, uses: &[(&Bytes, KeyUse)]) -> Result<(), Error> {
-        self.check_keys(uses.iter().map(|(key, key_use)| (*key, key_use.may_write)))?;
+    pub(super) fn check_program(
+        &self,
+        program: &Program,
+        uses: &[(&Bytes, KeyUse)],
+        keys_max: usize,
+    ) -> Result<(), Error> {
+        self.check_keys(uses.iter().map(|(key, key_use)| (*key, key_use.may_write)), keys_max)?;
         program.value_lengths().try_for_each(|bytes| self.transactions.check_value(bytes))?;
         self.transactions.check_writes(program.bytes())
     }
 
-    /// Reads keys at one moment. The flag of a key asks for its value.
-    pub async fn look(&self, keys: BTreeMap<Bytes, bool>) -> Result<BTreeMap<Bytes, Seen>, Error> {
-        self.check_keys(keys.keys().map(|key| (key, false)))?;
+    /// Reads keys at one moment. The flag of a key asks for its value, and `wants_time` for [`Seen::unix_time`].
+    pub async fn look(&self, keys: BTreeMap<Bytes, bool>, wants_time: bool) -> Result<BTreeMap<Bytes, Seen>, Error> {
+        self.check_keys(keys.keys().map(|key| (key, false)), self.large_transaction_keys_max())?;
         let keys = Vec::from_iter(keys);
         let subject = Subject(keys.first().map(|(key, _)| key.clone()).unwrap_or_default(), 0);
-        let read = || self.measured_on("txn", subject, encoded_bytes, self.transactions.read_at_once(&keys));
+        let read =
+            || self.measured_on("txn", subject, encoded_bytes, self.transactions.read_at_once(&keys, wants_time));
         let seen = if ends_in_reserved(&keys) { self.guarded(false, read).await? } else { read().await? };
         Ok(keys.into_iter().map(|(key, _)| key).zip(seen).collect())
     }
 
     /// Locks keys, and reads them. Waits for keys that other transactions have locked.
     pub async fn lock(&self, uses: BTreeMap<Bytes, KeyUse>) -> Result<LockedKeys<E>, Error> {
-        self.check_keys(uses.iter().map(|(key, key_use)| (key, key_use.may_write)))?;
+        self.check_keys(uses.iter().map(|(key, key_use)| (key, key_use.may_write)), self.large_transaction_keys_max())?;
         if uses.is_empty() {
             return Err(Error::invalid("a transaction locks at least one key"));
         }
@@ -128,7 +142,7 @@ impl<E: Env> Front<E> {
         revision: u64,
         Write { key, edit, ttl, .. }: Write,
     ) -> Result<bool, Error> {
-        self.check_keys([(&key, true)].into_iter())?;
+        self.check_keys([(&key, true)].into_iter(), KEYS_MAX)?;
         let when = version.map_or(When::Absent, When::Version);
         let then = vec![Step::Write(key.clone(), edit, ttl)];
         let program = Program { conditions: vec![(key.clone(), Test::When(when))], then, otherwise: Vec::new() };
@@ -141,10 +155,14 @@ impl<E: Env> Front<E> {
     }
 
     /// Checks keys, each with whether it may be written.
-    fn check_keys<'a>(&self, mut keys: impl ExactSizeIterator<Item = (&'a Bytes, bool)> + Clone) -> Result<(), Error> {
+    pub(super) fn check_keys<'a>(
+        &self,
+        mut keys: impl ExactSizeIterator<Item = (&'a Bytes, bool)> + Clone,
+        keys_max: usize,
+    ) -> Result<(), Error> {
         keys.clone().try_for_each(|(key, may_write)| self.caller.demand_key(key, !may_write))?;
-        if keys.len() > KEYS_MAX {
-            return Err(Error::invalid(format!("a transaction has {} keys; {KEYS_MAX} are valid", keys.len())));
+        if keys.len() > keys_max {
+            return Err(Error::invalid(format!("a transaction has {} keys; {keys_max} are valid", keys.len())));
         }
         keys.try_for_each(|(key, _)| Program::check_key(key, self.limits.key_bytes_max)).map_err(Error::invalid)?;
         self.router.demand_registered()?;

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use super::{error, resp::Reply, slot::Clock};
+use super::{error, pace::Pace, resp::Reply, slot::Clock};
 use crate::{
     budget::{Full, Pool, Share},
     env::{Env, within},
@@ -17,13 +17,13 @@ use crate::{
 };
 
 /// An answer comes within this time. Many clients give up after three seconds, and send the command again.
-const ANSWER_MAX: Duration = Duration::from_millis(2500);
+pub(super) const ANSWER_MAX: Duration = Duration::from_millis(2500);
 /// The last part of that time is kept for the commit of a transaction, whose outcome would otherwise be unknown.
 const COMMIT_TIME: Duration = Duration::from_millis(150);
 /// The replies of a pipeline are held back for so long at most, and then for the command that is running. A client that
 /// gets no byte within its timeout sends the whole pipeline again.
 const FLUSH_AFTER: Duration = Duration::from_millis(200);
-/// Keys that a connection works on at once.
+/// Keys, or lanes of a pipeline, that a connection works on at once.
 pub(super) const KEYS_AT_ONCE: Threshold<usize> = threshold!("redis-keys-at-once", 64);
 /// Bytes of a connection's requests, and as many of its replies, that are not counted. So short commands work while
 /// other clients fill the memory.
@@ -34,10 +34,13 @@ const PAUSE: Duration = Duration::from_millis(5);
 /// Commands that arrived together.
 pub(super) struct Batch<E: Env> {
     pub front: Front<E>,
-    /// The number of commands that run at once now. They share [`FREE_BYTES`].
+    /// The number of lanes of a pipeline that run at once now. They share [`FREE_BYTES`].
     pub running: usize,
-    /// The keys of the next commands that run at once: fewer after long replies.
-    pub keys_max: usize,
+    /// The connection's own, which it takes back after these commands.
+    pub pace: Pace,
+    /// When an earlier write of the pipeline got `UNKNOWN` or `NOTDONE`. Later writes are refused, since they may
+    /// rely on it.
+    pub write_failed_at: Option<Instant>,
     /// Whether the requests are short ones that found no memory. They run, but must not stay.
     pub is_uncounted: bool,
     /// Whether the port closes, so that no command on keys is begun.
@@ -92,12 +95,13 @@ impl From<Error> for Halt {
 }
 
 impl<E: Env> Batch<E> {
-    pub fn new(front: Front<E>, is_alone: bool) -> Self {
+    pub fn new(front: Front<E>, is_alone: bool, pace: Pace) -> Self {
         let now = front.env.now();
         Batch {
             front,
             running: 1,
-            keys_max: KEYS_AT_ONCE.get(),
+            pace,
+            write_failed_at: None,
             is_uncounted: false,
             is_refused: false,
             hits: 0,
@@ -115,6 +119,32 @@ impl<E: Env> Batch<E> {
         if !*self.is_late.get_mut() {
             self.until = self.front.env.now() + ANSWER_MAX;
         }
+    }
+
+    /// The part of their time that the next commands have used.
+    pub fn waited(&self) -> Duration {
+        ANSWER_MAX.saturating_sub(self.until - self.front.env.now())
+    }
+
+    /// Whether an answer did not come in time, so that no further command is begun.
+    pub fn is_late(&self) -> bool {
+        self.is_late.load(Ordering::Relaxed)
+    }
+
+    /// A command that may write has failed. After `UNKNOWN` or `NOTDONE` the later writes of its pipeline are refused.
+    pub fn note_failed_write(&mut self, failure: &Error) {
+        if failure.is_unknown() || failure.is_transient() {
+            self.write_failed_at.get_or_insert(self.front.env.now());
+        }
+    }
+
+    /// Refuses a write that follows a failed one.
+    pub fn check_write_order(&self) -> Result<(), Error> {
+        if self.write_failed_at.is_some() {
+            probe!(Protocols, "a write of a pipeline is refused after a failed one");
+            return Err(Error::new(Cause::Unavailable, "an earlier write of this pipeline has failed"));
+        }
+        Ok(())
     }
 
     /// Whether the client has waited for so long that the replies so far should leave.
@@ -168,7 +198,7 @@ impl<E: Env> Batch<E> {
         Halt: From<F>,
     {
         let left = self.until - self.front.env.now();
-        if left.is_zero() || self.is_late.load(Ordering::Relaxed) {
+        if left.is_zero() || self.is_late() {
             probe!(Protocols, "the rest of a pipeline is not begun after a late command");
             return Err(Halt::Failed(Error::new(Cause::Unavailable, "the commands before it took too long")));
         }
@@ -193,15 +223,18 @@ impl<E: Env> Batch<E> {
     }
 
     /// Counts a command as in flight. If there are too many it waits.
-    pub async fn admit(&self, kind: &'static str) -> Result<InFlight<'_>, Error> {
+    pub async fn admit(&self, is_read: bool) -> Result<InFlight<'_>, Error> {
         self.check_open()?;
+        if !is_read {
+            self.check_write_order()?;
+        }
         while self.front.env.now() < self.until {
             match self.front.try_admit() {
                 Ok(in_flight) => return Ok(in_flight),
                 Err(_) => self.front.env.sleep(PAUSE).await,
             }
         }
-        self.front.admit(kind).map_err(Error::from)
+        self.front.admit(if is_read { "get" } else { "set" }).map_err(Error::from)
     }
 
     /// Whether a reply of so many bytes takes memory for answers.
@@ -212,6 +245,11 @@ impl<E: Env> Batch<E> {
     /// Lets `memory` count a reply of `bytes`.
     pub fn count(&self, memory: &mut Share, bytes: usize) -> Result<(), Halt> {
         let counted = if self.is_counted(bytes) { bytes } else { 0 };
+        let more = counted.saturating_sub(memory.size());
+        // The reply of one lane may wait for an earlier one of another lane, which must still find memory.
+        if self.running > 1 && more > 0 && !self.front.budget.answers.can_spare(more) {
+            return Err(Halt::Lacks(bytes));
+        }
         self.front.budget.answers.resize(memory, counted).map_err(|_| Halt::Lacks(bytes))
     }
 

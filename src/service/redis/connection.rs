@@ -7,16 +7,17 @@ use std::{
 };
 
 use super::{
-    batch::{Batch, FREE_BYTES},
+    batch::{ANSWER_MAX, Batch, FREE_BYTES},
     cursors::Cursors,
     draft::KeyCommand,
     info::Stats,
+    pace::{Order, Pace},
     parse::{Command, parse},
+    pipeline::Pipeline,
     resp::{Allowed, Malformed, Reader, Reply, Request, Skip},
     sentinel::Addresses,
     session::{Session, Shared},
     socket::{SILENCE_MAX, Socket},
-    together::Together,
 };
 use crate::{
     access::Caller,
@@ -69,7 +70,7 @@ pub(crate) async fn serve<E: Env>(
         Addresses::new(port.address(), &config.addr_advertise_client, config.redis_advertise_addr.as_deref());
     let stats = Stats { began: front.env.now(), port: addresses.direct.port, ..Stats::default() };
     let (scripts, connections) = Default::default();
-    let shared = Arc::new(Shared { cursors, scripts, addresses, stats, connections });
+    let shared = Arc::new(Shared { cursors, scripts, addresses, stats, connections, order: Order::of(config) });
     gauge("listed Redis sessions", &shared, |shared| shared.connections.count());
     gauge("Redis sessions", &shared, |shared| shared.stats.open.load(std::sync::atomic::Ordering::Relaxed) as usize);
     port.serve(owner, |connection| run(shared.clone(), front.for_client(&connection.client), connection)).await;
@@ -149,6 +150,8 @@ async fn serve_requests<E: Env>(session: &mut Session<E>, socket: &mut Socket<E>
     let mut arrived = Arrived::default();
     let mut is_pipeline = false;
     let mut closing_since = None;
+    let mut pace = Pace::new(session.order());
+    let mut write_failed_at = None;
     while !session.is_over() {
         let front = session.front();
         let closing_for = socket.is_closing().then(|| {
@@ -183,13 +186,18 @@ async fn serve_requests<E: Env>(session: &mut Session<E>, socket: &mut Socket<E>
         }
         socket.begin_request();
         let is_last = !socket.has_input() && !arrived.reader.is_waiting();
-        let mut batch = Batch::new(front, requests.len() == 1 && is_last && !is_pipeline);
+        let mut batch = Batch::new(front, requests.len() == 1 && is_last && !is_pipeline, pace);
+        // A client that many callers share may never wait for its replies, so its writes are not refused for good.
+        batch.write_failed_at =
+            write_failed_at.filter(|at| is_pipeline && batch.front.env.now().since(*at) < ANSWER_MAX);
         batch.is_uncounted = !arrived.count(&batch.front);
         // The rest of a pipeline gets errors. Without replies, its client would also repeat the part that is done.
         batch.is_refused = closing_for.is_some_and(|time| !batch.front.stop.is_raised() || time > SHUTDOWN_SERVICE);
         let count = requests.len() as u64;
         session.stats().commands.fetch_add(count, Ordering::Relaxed);
         answer(session, requests, &mut batch, socket).await?;
+        pace = batch.pace;
+        write_failed_at = batch.write_failed_at;
         session.publish(&batch.front, count);
         session.stats().hits.fetch_add(batch.hits, Ordering::Relaxed);
         session.stats().misses.fetch_add(batch.misses, Ordering::Relaxed);
@@ -201,25 +209,27 @@ async fn serve_requests<E: Env>(session: &mut Session<E>, socket: &mut Socket<E>
     Ok(())
 }
 
-/// Answers requests that arrived together. Commands run at once, except for those on the key of an earlier one.
+/// Answers requests that arrived together. Consecutive commands on keys share their requests to the shards.
 async fn answer<E: Env>(
     session: &mut Session<E>,
     requests: Vec<Request>,
     batch: &mut Batch<E>,
     socket: &mut Socket<E>,
 ) -> io::Result<()> {
-    let mut together = Together::default();
+    let mut pipeline = Pipeline::default();
     for request in requests {
+        if matches!(request, Request::Skipped(_, Skip::NoMemory)) {
+            // The request may be a write, whose failure must stop only the writes after it.
+            std::mem::take(&mut pipeline).run(batch, session.protocol(), socket).await?;
+            batch.note_failed_write(&Error::from(Full));
+        }
         let command = command_of(request, session, batch).inspect(|command| session.note_command(command));
         match command.and_then(|command| session.stop_fallback(command)) {
             Ok(Command::OnKeys(name, KeyCommand::Each(on_keys))) if !session.is_queueing() => {
-                if !together.may_take(&on_keys) {
-                    std::mem::take(&mut together).run(batch, session.protocol(), socket).await?;
-                }
-                together.add(name, on_keys);
+                pipeline.add(name, on_keys);
             }
             other => {
-                std::mem::take(&mut together).run(batch, session.protocol(), socket).await?;
+                std::mem::take(&mut pipeline).run(batch, session.protocol(), socket).await?;
                 let held = match other {
                     Ok(command) => session.run(command, batch).await,
                     Err(error) => session.refuse(error).into(),
@@ -232,7 +242,7 @@ async fn answer<E: Env>(
             }
         }
     }
-    together.run(batch, session.protocol(), socket).await
+    pipeline.run(batch, session.protocol(), socket).await
 }
 
 /// The command of a request, or the error that answers it.

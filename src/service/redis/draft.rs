@@ -45,6 +45,11 @@ impl Combine {
 /// A command that treats each of its keys on its own, and how their replies become one.
 pub(super) type OnKeys = (Vec<(Bytes, OnKey)>, Combine);
 
+/// Whether the command changes nothing.
+pub(super) fn is_read((parts, _): &OnKeys) -> bool {
+    parts.iter().all(|(_, part)| part.is_read())
+}
+
 /// A command on keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum KeyCommand {
@@ -158,6 +163,14 @@ impl Draft {
             return Err(Error::invalid(why));
         }
         Ok(reply)
+    }
+
+    /// Runs `commands` by another clock. A script's `EXPIREAT` must count from the time that its `TIME` shows.
+    pub fn at_time<T>(&mut self, unix_time: u64, commands: impl FnOnce(&mut Draft) -> T) -> T {
+        let own = std::mem::replace(&mut self.clock.unix, unix_time);
+        let result = commands(self);
+        self.clock.unix = own;
+        result
     }
 
     /// The effect of all commands.

@@ -6,10 +6,9 @@
 //!   a command that did not happen and came alone gets it (workload `commands`);
 //! - a node that closes its port first answers each command that it has begun, since clients send the others again
 //!   (test `each_port_keeps_each_promise`);
-//! - commands that arrive together run at once, but those on one key run in their order
-//!   (test `many_commands_arrive_at_once`);
-//! - a command is atomic, and so is `MULTI`. Only a command with more keys or bytes than a transaction takes runs key
-//!   by key, and so do those on all keys (check T);
+//! - the commands of a connection take effect in their order, see [`pipeline`]. After `UNKNOWN` or `NOTDONE` for a
+//!   write, the later writes that have arrived are refused (test `short_requests_take_little_memory_and_time`);
+//! - a command on named keys is atomic or refused, and so is `MULTI` (check T);
 //! - requests and replies count as memory while they are built, except for a few kilobytes of each connection. A write
 //!   has the memory for its reply before it happens
 //!   (test `pipelines_are_longer_than_the_memory_for_requests_and_replies`).
@@ -17,7 +16,6 @@
 mod all_keys;
 mod batch;
 mod connection;
-mod counters;
 mod cursors;
 mod database;
 mod decimal;
@@ -34,7 +32,9 @@ mod observe;
 mod on_key;
 mod other_types;
 mod output;
+mod pace;
 mod parse;
+mod pipeline;
 mod resp;
 mod script;
 mod sentinel;
@@ -42,7 +42,6 @@ mod server;
 mod session;
 mod slot;
 mod socket;
-mod together;
 mod transaction;
 
 pub(crate) use self::{connection::serve, cursors::Cursors};

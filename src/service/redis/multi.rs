@@ -15,7 +15,7 @@ use crate::{
     budget::Full,
     env::Env,
     error::Error,
-    wire::{Found, KEYS_MAX, Program, Seen},
+    wire::{Found, Program, Seen},
 };
 
 /// Commands of a transaction.
@@ -96,19 +96,17 @@ impl Watch {
         let bytes_max = batch.front.limits.key_bytes_max;
         keys.keys().try_for_each(|key| Program::check_key(key, bytes_max)).map_err(Error::invalid)?;
         let count = self.seen.len() + keys.len();
-        if count > KEYS_MAX {
-            return Err(Error::invalid(format!("WATCH of {count} keys; {KEYS_MAX} are valid")).into());
-        }
+        batch.check_key_count(count)?;
         if batch.is_uncounted {
             return Err(Error::from(Full).into());
         }
-        let _in_flight = batch.admit("get").await?;
+        let _in_flight = batch.admit(true).await?;
         match keys.first_key_value() {
             None => Ok(Sight::new()),
             Some((key, _)) if count == 1 && !batch.has_transactions() => {
                 Ok(Sight::from([(key.clone(), batch.in_time(true, fetch(&batch.front, key)).await?)]))
             }
-            Some(_) => batch.in_time(true, batch.front.look(keys)).await,
+            Some(_) => batch.in_time(true, batch.front.look(keys, false)).await,
         }
     }
 

@@ -352,7 +352,7 @@ mod tests {
 
     fn slot(value: &'static str, millis_left: Option<u64>, unix_end: Option<u64>) -> Slot {
         let found = Some(Found { value: value.into(), version: 1, millis_left });
-        Slot::new(&Seen { found, unix_end, revision: 1, removed: 0, is_in_doubt: false })
+        Slot::new(&Seen { found, unix_end, revision: 1, removed: 0, is_in_doubt: false, unix_time: None })
     }
 
     fn after(command: OnKey, mut slot: Slot) -> (Reply, Option<Change>) {

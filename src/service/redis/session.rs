@@ -15,6 +15,7 @@ use super::{
     multi::{Queue, Watch},
     name::Name,
     observe::{self, Connections, Listed},
+    pace::Order,
     parse::{Command, SYNTAX, shown, unknown, word_of},
     resp::Reply,
     script::Scripts,
@@ -46,6 +47,7 @@ pub(super) struct Shared {
     pub addresses: Addresses,
     pub stats: Stats,
     pub connections: Connections,
+    pub order: Order,
 }
 
 /// The state of a connection.
@@ -131,6 +133,11 @@ impl<E: Env> Session<E> {
         &self.shared.stats
     }
 
+    /// `redis.pipeline-order`.
+    pub fn order(&self) -> Order {
+        self.shared.order
+    }
+
     /// Whether `AUTH` has accepted a token.
     pub fn has_token(&self) -> bool {
         self.token.is_some()
@@ -212,6 +219,11 @@ impl<E: Env> Session<E> {
         if self.is_queueing() && !is_urgent {
             return self.enqueue(command, batch).into();
         }
+        let may_write = match &command {
+            Command::OnKeys(..) => true,
+            Command::Other(name, _) => name.runs_script() || matches!(name, Exec | Name::FlushDb | Name::FlushAll),
+            Command::Invalid(_) => false,
+        };
         let (name, result) = match command {
             Command::Invalid(why) => return Reply::Error(why).into(),
             Command::OnKeys(name, command) => {
@@ -222,6 +234,9 @@ impl<E: Env> Session<E> {
         self.is_script_in_doubt = name.runs_script() && result.as_ref().is_err_and(Error::is_unknown);
         if let Err(failure) = &result {
             self.note_failure(name, failure);
+            if may_write {
+                batch.note_failed_write(failure);
+            }
         }
         let held = result.unwrap_or_else(|failure| batch.error(&failure).into());
         name.probe(held.reply.is_error());
@@ -374,6 +389,7 @@ impl<E: Env> Session<E> {
             }
             (Name::Scan, [cursor, options @ ..]) => batch.with_memory(|| self.scan(batch, cursor, options)).await,
             (Name::FlushDb | Name::FlushAll, [] | [_]) if args.iter().all(is_mode) => {
+                batch.check_write_order()?;
                 all_keys::flush(&batch.front).await.map(Held::from)
             }
             _ => Ok(Reply::Error(SYNTAX.into()).into()),

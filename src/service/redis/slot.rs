@@ -126,6 +126,17 @@ impl Slot {
         self.put(new.freeze(), Some(Ttl::Keep));
     }
 
+    /// The effect of the commands since the last call, if one has written.
+    pub fn take_change(&mut self) -> Option<Change> {
+        if !self.has_new_value && !self.has_new_ttl {
+            return None;
+        }
+        let change = self.clone().change();
+        self.has_new_value = false;
+        self.has_new_ttl = false;
+        change
+    }
+
     /// The effect of all commands, if one has written.
     pub fn change(self) -> Option<Change> {
         let ttl = if self.has_new_ttl { self.ttl } else { Ttl::Keep };

@@ -19,6 +19,7 @@ use crate::{
     env::Env,
     error::{Cause, Error},
     front::Front,
+    planted,
     probe::probe,
     types::ClusterVersion,
     wire::{Change, Edit, KEYS_MAX, KeyUse, Program, Read, ReadDetail, Seen, Test, Ttl, When, Write, WriteDetail},
@@ -108,12 +109,9 @@ impl<E: Env> Batch<E> {
         let mut keys = transaction.keys();
         keys.iter().try_for_each(|(key, key_use)| self.front.caller().demand_key(key, !key_use.may_write))?;
         keys.retain(|key, _| is_storable(key, &self.front.limits));
-        if keys.len() > KEYS_MAX {
-            let why = format!("nothing is done: a transaction has {} keys; {KEYS_MAX} are valid", keys.len());
-            return Err(Error::invalid(why).into());
-        }
+        self.check_key_count(keys.len())?;
         let is_read = keys.values().all(|key_use| !key_use.may_write);
-        let _in_flight = self.admit(if is_read { "get" } else { "set" }).await?;
+        let _in_flight = self.admit(is_read).await?;
         let mut memory = Share::default();
         let replies = if is_read {
             let seen = self.see(transaction, &keys).await?;
@@ -123,6 +121,16 @@ impl<E: Env> Batch<E> {
         };
         probe!(Transactions, replies.is_none(), "EXEC finds that its watched key has changed");
         Ok(Held { reply: replies.map_or(Reply::NilList, Reply::List), memory })
+    }
+
+    /// Refuses a transaction with so many different keys if it could not be atomic.
+    pub fn check_key_count(&self, count: usize) -> Result<(), Error> {
+        let max = self.front.large_transaction_keys_max();
+        if count <= max {
+            return Ok(());
+        }
+        let until = if max == KEYS_MAX { " until the upgrade of the cluster is final" } else { "" };
+        Err(Error::invalid(format!("nothing is done: a transaction has {count} keys; {max} are valid{until}")))
     }
 
     /// Runs a transaction that may write. `memory` is for the replies.
@@ -215,7 +223,7 @@ impl<E: Env> Batch<E> {
     ) -> Result<Option<Vec<Reply>>, Halt> {
         let known = |job: &Job| if let Job::Answered(reply) = job { reply.bytes() } else { 0 };
         self.count(memory, transaction.jobs.iter().map(known).sum())?;
-        let ran = self.in_time(false, self.front.transact(program, None)).await?;
+        let ran = self.in_time(false, self.front.transact_large(program)).await?;
         let mut results = ran.results.into_iter().flatten();
         let reply = |job: &Job| match job {
             Job::OnKeys(KeyCommand::Each((parts, combine))) => {
@@ -240,7 +248,8 @@ impl<E: Env> Batch<E> {
             }
         }
         let keys = keys.iter().map(|(key, key_use)| (key.clone(), key_use.needs_value));
-        self.in_time(true, self.front.look(keys.collect())).await.map_err(|halt| self.for_values(halt))
+        let has_script = transaction.calls().next().is_some();
+        self.in_time(true, self.front.look(keys.collect(), has_script)).await.map_err(|halt| self.for_values(halt))
     }
 
     /// A transaction whose values have found no memory runs again when there is as much as it may read.
@@ -262,9 +271,15 @@ impl<E: Env> Batch<E> {
             None => run_jobs(&transaction.jobs, draft, replies_max, |_, _| unreachable!("there is no script"))?,
             Some(call) => {
                 let jobs = transaction.jobs.clone();
+                // The clocks of nodes differ, and scripts on one key compare the times of their calls.
+                let unix_time = seen.values().filter_map(|seen| seen.unix_time).max();
+                planted!(ScriptTimeOfNode, let unix_time = None::<u64>);
+                let unix_time = unix_time.unwrap_or(draft.clock.unix);
                 let work = move |budget| {
                     let budget = Rc::new(budget);
-                    run_jobs(&jobs, draft, replies_max, |call, draft| script::run(&call.script, draft, &budget))
+                    run_jobs(&jobs, draft, replies_max, |call, draft| {
+                        draft.at_time(unix_time, |draft| script::run(&call.script, draft, &budget))
+                    })
                 };
                 call.turns.run(self, work).await??
             }
@@ -317,17 +332,22 @@ pub(super) fn replies_too_long(bytes_max: usize) -> Error {
     Error::invalid(format!("the replies would be too long: {bytes_max} bytes are valid"))
 }
 
-fn write_of(key: Bytes, change: Change) -> Write {
-    let (edit, ttl) = match change {
+/// The edit and the TTL that make this change.
+pub(super) fn edit_of(change: Change) -> (Edit, Ttl) {
+    match change {
         Change::Put(value, ttl) => (Edit::Put(value), ttl),
         Change::Keep(ttl) => (Edit::Keep, ttl),
         Change::Remove => (Edit::Remove, Ttl::Forever),
-    };
+    }
+}
+
+fn write_of(key: Bytes, change: Change) -> Write {
+    let (edit, ttl) = edit_of(change);
     Write { ttl, ..Write::plain(key, edit) }
 }
 
 /// The key by a plain read, which knows its version and the rest of its TTL, and nothing of its shard.
 pub(super) async fn fetch<E: Env>(front: &Front<E>, key: &Bytes) -> Result<Seen, Error> {
     let found = front.read(Read { key: key.clone(), detail: ReadDetail::Ttl }).await?;
-    Ok(Seen { found, unix_end: None, revision: 0, removed: 0, is_in_doubt: false })
+    Ok(Seen { found, unix_end: None, revision: 0, removed: 0, is_in_doubt: false, unix_time: None })
 }

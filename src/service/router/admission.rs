@@ -145,7 +145,7 @@ pub(super) fn cost(op: &Op) -> Option<u64> {
     let page = |rows: u32, bytes: u32| u64::from(bytes).min(u64::from(rows) * ROW_BYTES);
     let cost = match op {
         Op::Write(_) => op.bytes() as u64,
-        Op::Txn(step) if matches!(**step, TxnOp::Run(..)) => op.bytes() as u64,
+        Op::Txn(step) if matches!(**step, TxnOp::Run(..) | TxnOp::RunSteps(_)) => op.bytes() as u64,
         Op::Scan { rows_max, bytes_max, .. } => page(*rows_max, *bytes_max),
         Op::Export { bytes_max, .. } => page(u32::MAX, *bytes_max),
         Op::Range(op) => match **op {

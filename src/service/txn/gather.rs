@@ -24,8 +24,8 @@ use crate::{
     invariant::invariant,
     planted,
     probe::probe,
-    types::{Attempts, Instant},
-    wire::{KeyUse, Program, Replay, Seen, Take, Test, TxnAnswer, TxnOp, When, WriteId},
+    types::{Attempts, ClusterVersion, Instant},
+    wire::{KEYS_MAX, KeyUse, Program, Replay, Seen, Take, Test, TxnAnswer, TxnOp, When, WriteId},
 };
 
 /// Bytes of values that a transaction reads without counting them, so that short ones work while the memory is full.
@@ -66,6 +66,13 @@ pub(super) struct Earlier {
     pub replay: Option<Replay>,
 }
 
+/// Keys that were read once.
+pub(crate) struct Looked {
+    pub seen: Vec<Seen>,
+    /// Whether one response had them all.
+    pub is_one_moment: bool,
+}
+
 /// The answers of all shards, or the reason why the requests have ended.
 type Gathered = Result<Vec<Seen>, Stop>;
 
@@ -87,28 +94,44 @@ struct Gathering<'a, T> {
     deadline: Instant,
     /// The number of requests so far.
     requests: usize,
+    /// Bytes of the values at most.
+    bytes_max: usize,
     memory: Share,
 }
 
 impl<E: Env> Transactions<E> {
+    /// Reads ascending keys once, without locks. It fails if their values have more than `bytes_max`.
+    pub(super) async fn look(
+        &self,
+        keys: &[(Bytes, bool)],
+        wants_time: bool,
+        bytes_max: usize,
+        deadline: Instant,
+    ) -> Result<Looked, Error> {
+        let mut reading = self.gathering(keys, SHARDS_AT_ONCE.get(), deadline);
+        reading.bytes_max = reading.bytes_max.min(bytes_max);
+        let has_time = wants_time && self.router.knows(ClusterVersion::SAFE_DEFAULTS);
+        let op = if has_time { TxnOp::LookWithTime } else { TxnOp::Look };
+        let seen = self.gather(&mut reading, op, |_, _| {}).await?.map_err(|_| unexpected().without_effect())?;
+        Ok(Looked { seen, is_one_moment: reading.requests <= 1 })
+    }
+
     /// Reads ascending keys twice, or once if one shard has answered for all. `None` if they may have changed.
     pub(super) async fn read_unchanged(
         &self,
         keys: &[(Bytes, bool)],
+        wants_time: bool,
         deadline: Instant,
     ) -> Result<Option<Vec<Seen>>, Error> {
-        let mut reading = self.gathering(keys, SHARDS_AT_ONCE.get(), deadline);
-        let first = self.gather(&mut reading, TxnOp::Look, |_, _| {}).await?.map_err(|_| unexpected())?;
+        let Looked { seen: first, is_one_moment } = self.look(keys, wants_time, usize::MAX, deadline).await?;
         buggify!(E, Transactions, "txn-second-read-late");
         let mut is_moment = !first.iter().any(|seen| seen.is_in_doubt);
         planted!(ReadOnce, return Ok(is_moment.then_some(first)));
-        if is_moment && reading.requests > 1 {
+        if is_moment && !is_one_moment {
             let again: Vec<_> = keys.iter().map(|(key, _)| (key.clone(), false)).collect();
-            let second = self
-                .gather(&mut self.gathering(&again, SHARDS_AT_ONCE.get(), deadline), TxnOp::Look, |_, _| {})
-                .await?;
+            let second = self.look(&again, false, usize::MAX, deadline).await?.seen;
             let is_same = |(second, first): (&Seen, &Seen)| !second.is_in_doubt && second.is_unchanged_since(first);
-            is_moment = second.is_ok_and(|second| second.iter().zip(&first).all(is_same));
+            is_moment = second.iter().zip(&first).all(is_same);
         }
         Ok(is_moment.then_some(first))
     }
@@ -240,8 +263,16 @@ impl<E: Env> Transactions<E> {
 
     fn gathering<'a, T>(&self, keys: &'a [(Bytes, T)], at_once: usize, deadline: Instant) -> Gathering<'a, T> {
         invariant!(keys.is_sorted_by(|(a, _), (b, _)| a < b), "the keys of a transaction do not ascend");
-        let parts = self.router.by_shard(keys).into();
-        Gathering { keys, parts, at_once, yields: false, deadline, requests: 0, memory: Share::default() }
+        let mut parts = VecDeque::new();
+        for shard in self.router.by_shard(keys) {
+            // The primary lock is one more key.
+            for start in shard.clone().step_by(KEYS_MAX + 1) {
+                parts.push_back(start..shard.end.min(start + KEYS_MAX + 1));
+            }
+        }
+        // The other half is for the answer that the caller makes of the values.
+        let bytes_max = (self.answers.size() / 2).max(self.limits.value_bytes_max);
+        Gathering { keys, parts, at_once, yields: false, deadline, requests: 0, bytes_max, memory: Share::default() }
     }
 
     /// Sends `op` for the keys of each shard. `note` hears of the places that a request may have locked, and of those
@@ -281,7 +312,7 @@ impl<E: Env> Transactions<E> {
                     let rest = part.start + seen.len()..part.end;
                     (!rest.is_empty()).then(|| gathering.parts.push_front(rest));
                     bytes += seen.iter().map(Seen::bytes).sum::<usize>();
-                    let counted = self.count_read(&mut gathering.memory, bytes);
+                    let counted = self.count_read(&mut gathering.memory, bytes, gathering.bytes_max);
                     all[part]
                         .iter_mut()
                         .zip(seen)
@@ -327,9 +358,7 @@ impl<E: Env> Transactions<E> {
         }
     }
 
-    fn count_read(&self, memory: &mut Share, bytes: usize) -> Result<(), Error> {
-        // The other half is for the answer that the caller makes of the values.
-        let max = (self.answers.size() / 2).max(self.limits.value_bytes_max);
+    fn count_read(&self, memory: &mut Share, bytes: usize, max: usize) -> Result<(), Error> {
         if bytes > max {
             return Err(Error::invalid(format!(
                 "a transaction reads more than {max} bytes of values (limits.memory-max)"

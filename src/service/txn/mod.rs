@@ -2,7 +2,7 @@
 //!
 //! [`strategy`] chooses how a program commits, and [`run`] follows it: [`gather`] locks and reads the keys, [`commit`]
 //! sends the command that decides, and [`settle`] writes the secondary keys afterwards. [`resolve`] ends the
-//! transactions that other nodes have abandoned.
+//! transactions that other nodes have abandoned. [`once`] has single tries without these fallbacks.
 //!
 //! Nothing here checks rights: [`crate::front`] does that for all keys before one is locked.
 
@@ -11,6 +11,7 @@ mod commit;
 mod gather;
 mod hot_keys;
 mod locks;
+mod once;
 mod overdue;
 mod resolve;
 mod run;
@@ -42,7 +43,7 @@ use self::{
     stalls::Stalls,
     strategy::{Situation, Strategy},
 };
-pub(crate) use self::{locks::Locks, strategy::Length};
+pub(crate) use self::{gather::Looked, locks::Locks, strategy::Length};
 
 /// The transactions of a node. A node has exactly one, since it issues their ids.
 pub(crate) struct Transactions<E: Env> {
@@ -124,7 +125,7 @@ impl<E: Env> Transactions<E> {
             let ends = uses.first().zip(uses.last());
             let committing_shard = || {
                 let shards = self.router.knows(TxnOp::COMMIT_SINCE).then(|| self.router.by_shard(&uses))?;
-                let may_be_any = matches!(length, Length::Short) && self.router.knows(ClusterVersion::HOT_KEYS);
+                let may_be_any = !matches!(length, Length::Long) && self.router.knows(ClusterVersion::HOT_KEYS);
                 match &shards[..] {
                     [] | [_] => None,
                     _ if may_be_any => Some(lock(&self.hot_keys).choose(&uses, &shards)),

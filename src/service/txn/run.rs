@@ -19,8 +19,8 @@ use crate::{
     probe::probe,
     types::{Attempts, ClusterVersion, Instant},
     wire::{
-        Change, Effect, KeyUse, Program, Ran, Remember, Replay, Seen, Settlements, Slot, StepResult, TxnAnswer, TxnOp,
-        WriteId, encoded_bytes,
+        Change, Effect, KeyUse, Program, Ran, Remember, Replay, Seen, Settlements, Slot, TxnAnswer, WriteId,
+        encoded_bytes,
     },
 };
 
@@ -28,7 +28,7 @@ use crate::{
 const DECISION_BYTES: usize = 128;
 
 /// The end of a try that one of its shards commits. Nothing has happened unless it is done.
-enum Short {
+pub(super) enum Short {
     Done(Ran),
     /// A key is locked, or the shard has refused the primary lock.
     Conflict,
@@ -46,15 +46,6 @@ impl<E: Env> Transactions<E> {
         match self.router.ask_shard(run.op.clone(), deadline).await? {
             (TxnAnswer::Ran(ran), _) => Ok(ran),
             tried => Box::pin(self.run_in_steps(run, Some(tried), deadline)).await,
-        }
-    }
-
-    /// Runs the steps of a program on one key, see [`TxnOp::RunSteps`]. Gives the results of those that are done.
-    pub async fn run_each(&self, program: Program) -> Result<Vec<StepResult>, Error> {
-        match self.router.ask_shard(TxnOp::RunSteps(program), self.deadline()).await? {
-            (TxnAnswer::Ran(ran), _) => ran.results.ok_or_else(unexpected),
-            (TxnAnswer::Conflict | TxnAnswer::Spans, _) => Ok(Vec::new()),
-            _ => Err(unexpected()),
         }
     }
 
@@ -79,7 +70,7 @@ impl<E: Env> Transactions<E> {
         let uses = program.keys();
         let Some(place_of_id) = Program::place_of_id(&uses) else {
             let keys: Vec<_> = uses.into_iter().map(|(key, key_use)| (key, key_use.needs_value)).collect();
-            let seen = Box::pin(self.read_at_once(&keys)).await?;
+            let seen = Box::pin(self.read_at_once(&keys, false)).await?;
             return Ok(self.evaluate(program, &keys, &seen)?.0);
         };
         let may_grow = !run.uses_reserve && (run.id.is_some_and(WriteId::is_kept_in_row) || !program.only_removes());
@@ -91,11 +82,11 @@ impl<E: Env> Transactions<E> {
             attempts = earlier;
             wanted.waits = answer == TxnAnswer::Conflict;
         } else if let Strategy::ShardCommits(own) = &run.strategy {
-            let mut tried = self.commit_in_shard(run, wanted, own).await?;
+            let mut tried = self.commit_in_shard(run, wanted, own, deadline).await?;
             if let Short::Conflict = tried {
                 self.metrics.transaction("conflict");
                 Box::pin(self.wait_for_lock_owners(wanted)).await;
-                tried = self.commit_in_shard(run, wanted, own).await?;
+                tried = self.commit_in_shard(run, wanted, own, deadline).await?;
                 probe!(
                     Transactions,
                     matches!(tried, Short::Done(_)),
@@ -125,8 +116,14 @@ impl<E: Env> Transactions<E> {
     }
 
     /// Locks all keys but those at the places `own`, and leaves the rest to one command of their shard. That saves the
-    /// locks in this shard.
-    async fn commit_in_shard(&self, run: &Prepared, wanted: Wanted<'_>, own: &Range<usize>) -> Result<Short, Error> {
+    /// locks in this shard. That command has until `deadline`.
+    pub(super) async fn commit_in_shard(
+        &self,
+        run: &Prepared,
+        wanted: Wanted<'_>,
+        own: &Range<usize>,
+        deadline: Instant,
+    ) -> Result<Short, Error> {
         let program = run.program();
         let others = [&wanted.uses[..own.start], &wanted.uses[own.end..]].concat();
         let Some((taken, seen)) = self.take_others(wanted, own.start, &others).await? else {
@@ -138,7 +135,7 @@ impl<E: Env> Transactions<E> {
         }
         buggify!(E, Transactions, "txn-commit-late");
         let locked = others.into_iter().map(|(key, _)| key).zip(seen).collect();
-        let ran = self.send_commit(taken.own, program.clone(), locked, taken.deadline).await?;
+        let ran = self.send_commit(taken.own, program.clone(), locked, deadline).await?;
         probe!(Transactions, ran.is_some() && own.start > 0, "the shard of a later, hot key commits a transaction");
         Ok(ran.map_or(Short::Conflict, Short::Done))
     }
@@ -195,10 +192,11 @@ impl<E: Env> Transactions<E> {
         Ok((ran, slots))
     }
 
-    /// Reads ascending keys at one moment. It locks them if they change meanwhile.
-    pub async fn read_at_once(&self, keys: &[(Bytes, bool)]) -> Result<Vec<Seen>, Error> {
+    /// Reads ascending keys at one moment. It locks them if they change meanwhile. `wants_time` asks for
+    /// [`Seen::unix_time`].
+    pub async fn read_at_once(&self, keys: &[(Bytes, bool)], wants_time: bool) -> Result<Vec<Seen>, Error> {
         let deadline = self.deadline();
-        if let Some(seen) = self.read_unchanged(keys, deadline).await? {
+        if let Some(seen) = self.read_unchanged(keys, wants_time, deadline).await? {
             return Ok(seen);
         }
         probe!(Transactions, "a transaction that only reads takes holds");

@@ -10,6 +10,9 @@ use crate::{
 /// Bytes of a program and of the values that it has found, up to which they are sent to the shard that commits it.
 const COMMIT_BYTES_MAX: Threshold<u64> = threshold!("optimistic-commit-bytes", 64 << 10);
 
+/// The same for a program that is not sent again.
+const ONCE_BYTES_MAX: u64 = 1 << 20;
+
 /// Bytes that count for each key of such a program, beside the key and its values.
 const KEY_BYTES_BESIDE: usize = 64;
 
@@ -31,6 +34,8 @@ pub(super) enum Strategy {
 pub(crate) enum Length {
     /// A short one, since it is sent again after each conflict.
     Short,
+    /// A longer one, which is [tried only once](super::once).
+    Once,
     /// Any that fits an entry. That is for a writer whose keys nobody else locks, and its first shard commits it.
     Long,
 }
@@ -39,6 +44,7 @@ impl Length {
     pub(super) fn bytes_max(self, entry_bytes_max: u64) -> u64 {
         match self {
             Length::Short => COMMIT_BYTES_MAX.get().min(entry_bytes_max / 2),
+            Length::Once => ONCE_BYTES_MAX.min(entry_bytes_max / 2),
             Length::Long => entry_bytes_max / 4 * 3,
         }
     }

@@ -30,7 +30,8 @@ pub async fn observe<G: Cluster>(client: &mut Client<G>, node: usize, words: &[&
     read_reply(send(client, node, words).await).0
 }
 
-fn read_reply(reply: Result<Reply, RequestError>) -> (Observed, String) {
+/// The outcome of a command with this reply, and the reason if it was not done.
+pub fn read_reply(reply: Result<Reply, RequestError>) -> (Observed, String) {
     match reply {
         Ok(Reply::Text(found)) => {
             let text = found.map(|found| String::from_utf8(found.to_vec()).expect("clients write only text"));

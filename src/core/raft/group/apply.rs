@@ -105,12 +105,9 @@ impl<M: Machine> Group<M> {
                 out.facts.push(Fact::RangeDeleted { shard, replica, index, command, epoch: machine.epoch(), range });
             }
             // The values of format 6 all have one version, so no model could follow their changes.
-            let first = out.facts.len();
+            let mut steps = BTreeMap::new();
             for change in machine.take_changes().filter(|_| self.has_observer && !is_format6) {
-                let step = match out.facts[first..].last() {
-                    Some(Fact::Wrote { step, change: last, .. }) if last.key == change.key => step + 1,
-                    _ => 0,
-                };
+                let step = *steps.entry(change.key.clone()).and_modify(|step| *step += 1).or_insert(0);
                 out.facts.push(Fact::Wrote { shard, replica, index, command, step, change });
             }
             if is_change && M::accepted(&reply) {

@@ -33,7 +33,7 @@ use crate::{
     shard::{Blocked, Command, Proposal, Reply, ShardView, Transacted, Unread, count_wait},
     threshold::{Threshold, threshold},
     types::{ClusterVersion, Fact, KeyRange, Shard, ShardId, ShardRoute, Stale},
-    wire::{Answer, DataReply, DataRequest, Found, Op, RangeOp, Refusal, RefusalCause, TxnAnswer, Written},
+    wire::{Answer, DataReply, DataRequest, Found, Op, RangeOp, Refusal, RefusalCause, TxnAnswer, TxnOp, Written},
 };
 
 /// Routes in one refusal.
@@ -295,7 +295,8 @@ impl Store {
                 return self.features.locks.meet(request, key, &owner, &mut context!(self));
             }
             Outcome::Applied(Reply::Transacted(transacted)) => {
-                let Transacted { answer, released, dues } = *transacted;
+                let Transacted { mut answer, released, dues } = *transacted;
+                self.add_unix_time(shard, &mut answer);
                 self.features.locks.learn_transacted(&request, &answer, released, &mut context!(self));
                 for (key, due) in dues {
                     self.features.ttls.learn_due(shard, key, due, &context!(self));
@@ -339,6 +340,16 @@ impl Store {
             Outcome::Unknown => DataReply::Unknown("leadership was lost before the write was decided".into()),
         };
         Some(Send::Reply { ticket, reply })
+    }
+
+    /// Tells a transaction that has seen keys of `shard` the time for its scripts.
+    fn add_unix_time(&mut self, shard: ShardId, answer: &mut TxnAnswer) {
+        if self.cluster_version >= ClusterVersion::SAFE_DEFAULTS && matches!(answer, TxnAnswer::Seen(_)) {
+            let unix_time = self.features.ttls.wall_time(shard, &context!(self));
+            if unix_time > 0 {
+                answer.set_unix_time(unix_time);
+            }
+        }
     }
 
     /// Answers a read from `rows`.
@@ -421,7 +432,12 @@ impl Store {
             self.out.facts.push(Fact::ReadAnswered { shard, replica: group.replica(), token, applied });
         }
         let Waiting { op, .. } = self.waiting.remove(token).expect("looked at just now");
-        let read = read.map(|reply| {
+        let read = read.map(|mut reply| {
+            if let (Op::Txn(op), DataReply::Done(Answer::Txn(answer))) = (&op, &mut reply)
+                && matches!(**op, TxnOp::LookWithTime(_))
+            {
+                self.add_unix_time(shard, answer);
+            }
             self.features.exports.hold_view(reply, shard, rows.view, times.now.unwrap_or(0), &self.config)
         });
         self.answered_bytes += read.as_ref().map_or(0, bytes_of);

@@ -63,7 +63,9 @@ pub fn read(shard: &ShardView, op: &Op, reader: &Reader) -> Result<Result<DataRe
             page.map_err(|NotOwned| Unread::NotOwned)
         }
         Op::Txn(op) => {
-            let TxnOp::Look(keys) = &**op else { unreachable!("only reads wait for a read index") };
+            let (TxnOp::Look(keys) | TxnOp::LookWithTime(keys)) = &**op else {
+                unreachable!("only reads wait for a read index")
+            };
             let Some(newest) = reader.replicas.group(reader.shard).and_then(Group::machine) else {
                 return Ok(Err(Unread::NotOwned));
             };

@@ -171,7 +171,7 @@ mod tests {
         let program = Program { then: vec![put], ..Program::default() };
         let id = TxnId { number: 1, store: StoreId(2), incarnation: Incarnation(3) };
         let commit = |locked| TxnOp::Commit(LockOwner { id, primary: "anchor".into() }, program.clone(), locked);
-        let seen = Seen { found: None, unix_end: None, revision: 1, removed: 0, is_in_doubt: false };
+        let seen = Seen { found: None, unix_end: None, revision: 1, removed: 0, is_in_doubt: false, unix_time: None };
         let ops = [TxnOp::Run(program.clone(), None), commit(Vec::new()), commit(vec![("other".into(), seen)])];
         assert_eq!(ops.map(|op| begins_write(&Op::Txn(op.into()))), [true, true, false]);
     }

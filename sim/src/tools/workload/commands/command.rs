@@ -257,8 +257,7 @@ impl<G: Cluster> Lane<G> {
         (words.collect(), Action::Expire(ttl, condition), Shape::Flag)
     }
 
-    /// A command that names more keys than a transaction may have, so that it runs key by key. All but the client's
-    /// two keys are missing.
+    /// A command that names more keys than one request to a shard may lock. All but the client's two keys are missing.
     pub fn draw_on_too_many(&mut self, keys: &Keys) -> Command {
         let name = pick(&mut self.rng, &["DEL", "UNLINK"]);
         let missing = (0..KEYS_MAX).map(|number| Bytes::from(format!("{}none/{number}", keys[0].prefix)));

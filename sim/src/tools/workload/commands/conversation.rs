@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use matrixkv::types::ClusterVersion;
 
 use super::{
     command::{Command, words},
@@ -73,7 +74,8 @@ impl<G: Cluster> Lane<G> {
         let cluster = &self.client.cluster;
         let is_harmed =
             || cluster.record().observer.reporter().faults().iter().any(|(span, _)| span.contains(&self.now()));
-        !cluster.knobs().is_overloaded_on_purpose() && is_harmed()
+        let is_valid = cluster.knobs().all_know(ClusterVersion::SAFE_DEFAULTS);
+        is_valid && !cluster.knobs().is_overloaded_on_purpose() && is_harmed()
     }
 
     fn draw_in_pipeline(&mut self, keys: &Keys, time: Option<Duration>) -> Vec<Line> {

@@ -22,7 +22,7 @@ use crate::{
     check::Invariant,
     client::asker::{Job, jobs},
     cluster::Cluster,
-    knobs::Clients,
+    knobs::{Clients, seeded_rng},
     plan::Plan,
     world::World,
 };
@@ -39,6 +39,7 @@ impl Workload for Commands {
         knobs: |knobs, _| {
             if knobs.all_know(ClusterVersion::TRANSACTIONS) {
                 knobs.workloads.insert(Clients::Commands);
+                knobs.orders_by_shard = !knobs.old_builds && seeded_rng(knobs.seed, "pipeline order").chance(0.25);
             }
         },
         faults: &["kill-leader", "cut-leader", "reset", "delay", "pause", "split-at", "rude-clients"],

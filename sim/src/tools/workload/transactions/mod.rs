@@ -5,10 +5,12 @@
 mod draw;
 mod http;
 mod pairs;
+mod pipelines;
 mod program;
 mod redis;
 mod rounds;
 mod scan;
+mod script_time;
 pub(super) mod stripes;
 mod teller;
 
@@ -45,11 +47,21 @@ pub struct Transactions {
     pub writes_pairs: bool,
     /// Whether further clients set, delete, read and scan four keys in three shards, which must always be equal.
     pub writes_stripes: bool,
+    /// Whether further clients write and read keys of several shards in Redis pipelines, which must keep their order.
+    pub writes_pipelines: bool,
+    /// Whether a further client compares `TIME` in scripts on different nodes, once all faults are healed.
+    pub reads_script_time: bool,
 }
 
 impl Default for Transactions {
     fn default() -> Self {
-        Transactions { transaction_round: millis(1500), writes_pairs: false, writes_stripes: false }
+        Transactions {
+            transaction_round: millis(1500),
+            writes_pairs: false,
+            writes_stripes: false,
+            writes_pipelines: false,
+            reads_script_time: false,
+        }
     }
 }
 
@@ -68,9 +80,10 @@ impl Workload for Transactions {
             weight: 7,
             knobs: |knobs, rng| {
                 Transactions::add_to(knobs, millis(pick(rng, &[500, 1000])));
+                knobs.set(Transactions { reads_script_time: !knobs.old_builds, ..knobs.get() });
                 // In tiny shards each of their keys would get one of its own.
                 if knobs.all_know(ClusterVersion::TRANSACTIONS) && knobs.shard_capacity > 64 && rng.chance(0.6) {
-                    knobs.set(Transactions { writes_pairs: true, ..knobs.get() });
+                    knobs.set(Transactions { writes_pairs: true, writes_pipelines: true, ..knobs.get() });
                     // A coordinator that was aborted begins again only before its deadline.
                     knobs.request_deadline = millis(5000);
                 }
@@ -92,6 +105,9 @@ impl Workload for Transactions {
         if self.writes_stripes && !knobs.all_know(ClusterVersion::TRANSACTIONS) {
             return Err("writes-stripes: these builds have no transactions".into());
         }
+        if self.reads_script_time && !knobs.all_know(ClusterVersion::SAFE_DEFAULTS) {
+            return Err("reads-script-time: in these builds a script has the time of its node".into());
+        }
         match self.transaction_round.as_millis() {
             1..=60_000 => Ok(()),
             millis => Err(format!("transaction-round in ms: {millis}, must be 1 to 60000")),
@@ -111,8 +127,12 @@ impl Workload for Transactions {
 
     async fn simulate(self, world: World, plan: Plan, _: Phases) {
         let pairs = self.writes_pairs.then(|| world.watcher().spawn(pairs::write_all(world.clone(), plan.clone())));
+        let pipelines =
+            self.writes_pipelines.then(|| world.watcher().spawn(pipelines::ask_all(world.clone(), plan.clone())));
+        let times =
+            self.reads_script_time.then(|| world.watcher().spawn(script_time::ask_all(world.clone(), plan.clone())));
         let stripes = self.writes_stripes.then(|| world.watcher().spawn(stripes::ask_all(world.clone(), plan)));
-        for clients in pairs.into_iter().chain(stripes) {
+        for clients in pairs.into_iter().chain(pipelines).chain(times).chain(stripes) {
             clients.await.expect("clients do not die");
         }
     }

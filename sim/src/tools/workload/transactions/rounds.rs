@@ -81,7 +81,7 @@ pub(super) async fn read_all<G: Cluster>(client: &Client<G>, until: Duration) ->
 impl<G: Cluster> Teller<G> {
     /// Whether the request was done. `only_reads` is `None` for a client that reads and writes.
     async fn ask_any(&mut self, only_reads: Option<bool>) -> bool {
-        // Without transactions a command on several keys runs one key at a time.
+        // Without transactions a command on several keys is refused.
         let speaks_redis = self.client.cluster.knobs().all_know(ClusterVersion::TRANSACTIONS) && self.rng.chance(0.5);
         let kinds = match only_reads {
             None => (0, 31),
