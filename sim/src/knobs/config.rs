@@ -28,8 +28,8 @@ impl Knobs {
             return String::new();
         }
         let retention = self.etcd_retention.as_millis();
-        // By the usual threshold no lease of the workload would get a checkpoint.
-        let has_checkpoints = self.thresholds.contains_key("etcd-long-lease-seconds");
+        // Few seeds turn the default off, and none that makes its leases count as long.
+        let has_checkpoints = self.thresholds.contains_key("etcd-long-lease-seconds") || !self.seed.is_multiple_of(4);
         format!(
             "[etcd]\naddr = \"{bind}:{port}\"\nadvertise-addr = \"{host}:{port}\"\nlease-checkpoints = {has_checkpoints}\n\
              auto-compaction-retention = \"{retention}ms\"\n",

@@ -81,13 +81,16 @@ impl<'a> Committer<'a> {
         if self.mirror.sync().await? == self.head { Ok(()) } else { Err(Cause::Deposed.into()) }
     }
 
-    /// Publishes the mark and compacts while nothing is written, and notices a successor.
-    pub async fn tick(&mut self) -> Result<(), Error> {
+    /// Publishes the mark and compacts while nothing is written, and notices a successor. The sequencer has been
+    /// `in_office` for so long.
+    pub async fn tick(&mut self, in_office: Duration) -> Result<(), Error> {
         self.retention = self.mirror.shared.retention();
         let next = self.next_head();
         let essence = |head: &Head| (head.applied, head.compacted, head.checkpoint);
+        // A new sequencer stores the time sooner, or it would stand still under failovers that come often.
+        let interval = CLOCK_MILLIS.min(in_office.as_millis() as u64 / 3);
         let is_clock_due =
-            next.lease_time >= self.head.lease_time + CLOCK_MILLIS && self.writer.life().leases.has_checkpoints();
+            next.lease_time >= self.head.lease_time + interval && self.writer.life().leases.has_checkpoints();
         if essence(&next) == essence(&self.head) && !is_clock_due {
             self.confirm().await
         } else {

@@ -3,6 +3,8 @@
 //!
 //! With `etcd.lease-checkpoints` a long lease gains only the time that these took. Its row gets a *checkpoint*: its end by
 //! a clock that the head carries on, and that stands still in an outage. So a row is written once, however long it waits.
+//! A short lease gets a checkpoint only after a failover, so its keep-alives usually write nothing, and only the first
+//! failover since a keep-alive renews it.
 //!
 //! Invariant: the timer of a lease with a checkpoint does not restart, since a successor would not know of that
 //! (test `a_keep_alive_clears_the_checkpoint_before_it_is_confirmed_also_on_a_full_disk`).
@@ -106,6 +108,13 @@ impl LeaseClock {
     fn at(self, moment: Instant) -> u64 {
         self.time + moment.since(self.since).as_millis() as u64
     }
+
+    /// The time that a lease with this `checkpoint` has after a failover or an outage. It has the [`grace`] only once, or
+    /// failovers that come often enough would renew it for ever.
+    fn left(self, checkpoint: Checkpoint, now: Instant) -> Duration {
+        let (deadline, time) = (Duration::from_millis(checkpoint.deadline), Duration::from_millis(self.at(now)));
+        (time + grace()).clamp(deadline, deadline + grace()).saturating_sub(time)
+    }
 }
 
 impl Leases {
@@ -122,15 +131,24 @@ impl Leases {
         self.by_deadline.iter().map(|(_, id)| *id)
     }
 
-    /// Sets the timer of a lease that is new, or whose row a new sequencer has read. The checkpoint of `row` must be valid.
-    /// `left` is the time that a predecessor has handed over.
+    /// Sets the timer of a lease that has just been granted.
+    pub fn grant(&mut self, id: i64, ttl: i64, now: Instant) {
+        let stored = self.due_at(ttl, now);
+        self.insert(id, Lease { ttl, deadline: now + seconds(ttl), was_spared: false, stored });
+    }
+
+    /// Sets the timer of a lease whose row a new sequencer has read. The checkpoint of `row` must be valid. `left` is the
+    /// time that a predecessor has handed over, and `None` after a failover.
     pub fn start(&mut self, row: LeaseRow, left: Option<Duration>, now: Instant) {
-        let by_checkpoint = row.checkpoint.zip(self.clock).map(|(checkpoint, clock)| {
-            Duration::from_millis(checkpoint.deadline.saturating_sub(clock.at(now))).max(grace()).min(seconds(row.ttl))
-        });
+        let by_checkpoint =
+            row.checkpoint.zip(self.clock).map(|(checkpoint, clock)| clock.left(checkpoint, now).min(seconds(row.ttl)));
         let deadline = now + left.or(by_checkpoint).unwrap_or(seconds(row.ttl));
         // It is due at once, or failovers that come often enough would renew it for ever.
-        let stored = row.checkpoint.map_or(self.due_at(row.ttl, now), Stored::Checkpoint);
+        let stored = match row.checkpoint {
+            Some(checkpoint) => Stored::Checkpoint(checkpoint),
+            None if left.is_none() && self.clock.is_some() => Stored::Due(now),
+            None => self.due_at(row.ttl, now),
+        };
         self.insert(row.id, Lease { ttl: row.ttl, deadline, was_spared: false, stored });
     }
 
@@ -190,14 +208,17 @@ impl Leases {
             clock.since = clock.since + lost;
         }
         for lease in self.by_id.values_mut() {
-            lease.deadline = match lease.stored {
-                _ if lease.was_spared => lease.deadline + lost,
-                Stored::Never => now + seconds(lease.ttl),
-                // It may have been renewed in the outage.
-                Stored::Due(_) | Stored::Checkpoint(_) => {
-                    (lease.deadline + lost).max(now + grace()).min(now + seconds(lease.ttl))
-                }
+            let least = match (lease.stored, self.clock) {
+                _ if lease.was_spared => None,
+                (Stored::Never, _) => Some(seconds(lease.ttl)),
+                (Stored::Checkpoint(checkpoint), Some(clock)) => Some(clock.left(checkpoint, now).min(grace())),
+                _ => Some(grace()),
             };
+            lease.deadline = lease.deadline + lost;
+            if let Some(least) = least {
+                // It may have been renewed in the outage.
+                lease.deadline = lease.deadline.clamp(now + least.min(seconds(lease.ttl)), now + seconds(lease.ttl));
+            }
             lease.was_spared = true;
         }
         self.by_deadline = self.by_id.iter().map(|(id, lease)| (lease.deadline, *id)).collect();
@@ -211,6 +232,11 @@ impl Leases {
     /// Whether a successor would need that time.
     pub fn has_checkpoints(&self) -> bool {
         self.checkpoints > 0
+    }
+
+    /// The lease that expires next, if its keep-alive has to clear a checkpoint.
+    pub fn next_with_checkpoint(&self) -> Option<i64> {
+        self.ids().next().filter(|id| matches!(self.by_id[id].stored, Stored::Checkpoint(_)))
     }
 
     pub fn is_checkpoint_due(&self, now: Instant) -> bool {

@@ -135,9 +135,22 @@ pub(super) async fn watch_for_outages(writer: &Writer, sequencer: u64) -> Infall
         host.sleep(PULSE).await;
         if writer.life().leases.ids().len() == 0 {
             writer.life().leases.confirm(host.now());
-        } else if writer.mirror.sync().await.is_ok_and(|head| head.sequencer == sequencer) {
+        } else if could_confirm(writer, sequencer).await {
             writer.life().leases.confirm(host.now());
             writer.wake_sequencer();
         }
     }
+}
+
+/// Whether the holder of the lease that expires next could renew it now.
+async fn could_confirm(writer: &Writer, sequencer: u64) -> bool {
+    let mirror = &writer.mirror;
+    let blocked = writer.life().leases.next_with_checkpoint();
+    // Its keep-alive has to write its row, which may be in another shard than the head.
+    let read_row = async {
+        let Some(id) = blocked else { return true };
+        mirror.storage().get(mirror.rows.lease(id)).await.is_ok()
+    };
+    let (head, has_row) = tokio::join!(mirror.sync(), read_row);
+    has_row && head.is_ok_and(|head| head.sequencer == sequencer)
 }

@@ -36,13 +36,15 @@ use crate::{
     format::{
         Cause, Error,
         call::{Command, Reply},
-        rows::{LeaseRow, LogRow, lease_value},
+        rows::{LogRow, lease_value},
     },
     host::Space,
 };
 
 /// An idle sequencer looks at the head at this interval.
 const TICK: Duration = Duration::from_secs(1);
+/// The first interval in a keyspace with leases. It doubles up to [`TICK`], so that a short term counts for them too.
+const FIRST_TICK: Duration = Duration::from_millis(250);
 /// Checkpoints of one commit, which may have 1,024 keys.
 const CHECKPOINTS_MAX: usize = 1000;
 
@@ -110,7 +112,9 @@ impl<'a> Sequencer<'a> {
     /// Works until it must end, and says why.
     async fn serve(&mut self, jobs: &mut Jobs) -> Error {
         let host = self.writer.host();
-        let mut next_tick = host.now() + TICK;
+        let began = host.now();
+        let has_leases = self.writer.life().leases.ids().len() > 0;
+        let mut next_tick = began + if has_leases { FIRST_TICK } else { TICK };
         let mut next_checkpoints = host.now();
         loop {
             host.let_others_run().await;
@@ -141,8 +145,8 @@ impl<'a> Sequencer<'a> {
                 // After a failure the commit may still happen, so keep-alives wait until this sequencer has ended.
                 self.round(jobs, room, now).await.map(|()| self.writer.end_round())
             } else if now >= next_tick {
-                next_tick = now + TICK;
-                self.committer.tick().await
+                next_tick = now + now.since(began).min(TICK);
+                self.committer.tick(now.since(began)).await
             } else {
                 let wake = expiry.map_or(next_tick, |expiry| expiry.min(next_tick));
                 host.within(wake.since(now), self.writer.work()).await;
@@ -275,7 +279,7 @@ impl<'a> Sequencer<'a> {
         }
         for (id, ttl) in leases {
             match ttl {
-                Some(ttl) => life.leases.start(LeaseRow { id, ttl, checkpoint: None }, None, now),
+                Some(ttl) => life.leases.grant(id, ttl, now),
                 None => life.leases.remove(id),
             }
         }

@@ -102,6 +102,40 @@ fn a_lease_ends_through_repeated_failovers_and_stalls() {
     }
 }
 
+/// Each term of office is shorter than each TTL, and than the time that a holder gets to reconnect.
+#[test]
+fn failovers_in_quick_succession_end_each_abandoned_lease_and_no_other() {
+    for (ttl, term) in [(2, millis(700)), (5, secs(3)), (10, secs(4)), (10, millis(700)), (20, secs(4))] {
+        run(async |cluster| {
+            cluster.client(0).grant(7, ttl).await.unwrap();
+            cluster.client(0).grant(8, ttl).await.unwrap();
+            let mut served = Duration::ZERO;
+            while has_row(cluster, &layout().lease(7)) {
+                // Up to half of a term is not stored. The first failover renews the lease, and the last ones add five seconds.
+                assert!(served < 2 * (secs(ttl as u64 + 5) + term), "a lease of {ttl} s has lasted for {served:?}");
+                sleep(term).await;
+                served += term;
+                fail_over(cluster).await;
+                assert_eq!(cluster.client(cluster.sequencer().unwrap()).keep_alive(8).await, Ok(ttl));
+            }
+        });
+    }
+}
+
+#[test]
+fn a_lease_does_not_end_while_its_holder_cannot_clear_the_checkpoint() {
+    run(async |cluster| {
+        cluster.client(0).grant(7, 3).await.unwrap();
+        fail_over(cluster).await;
+        sleep(millis(500)).await;
+        refuse(cluster, |access| access.keys.contains(&layout().lease(7)));
+        sleep(secs(10)).await;
+        heal(cluster);
+        sleep(secs(1)).await;
+        assert_eq!(cluster.client(1).keep_alive(7).await, Ok(3));
+    });
+}
+
 #[test]
 fn a_keep_alive_clears_the_checkpoint_before_it_is_confirmed_also_on_a_full_disk() {
     run(async |cluster| {
