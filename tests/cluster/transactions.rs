@@ -80,6 +80,7 @@ fn one_branch_is_done_on_all_shards_or_nothing_is() {
     let [a, b, raw] = [0, 1, 2].map(|place| &second["results"][place]);
     assert_eq!(second["branch"], "else");
     assert_eq!((a, b), (&json!({ "found": true, "version": version, "value": "7" }), &json!({ "found": false })));
+    assert!(raw.get("value").is_none(), "{raw}");
     assert!(raw["value-base64"] == "/g==" && raw["ttl"].as_str().unwrap().ends_with("ms"), "{raw}");
 
     let unfit = send(&node, "", &json!({ "then": [add("a", 1), add("z", 1)] }));

@@ -149,7 +149,7 @@ pub struct StepResult {
     /// The version of the key after the step, if it is there.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
-    /// The value that `get` has found. Bytes that are not UTF-8 are shown as replacement characters.
+    /// The value that `get` has found. It is left out if it is not UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub value: Option<String>,
     /// That value in base64, if it is not UTF-8.

@@ -226,9 +226,9 @@ fn step_result(
 ) -> Option<StepResult> {
     let version = version.map(|digits| digits.parse()).transpose().ok()?;
     let millis = ttl.map(|ttl| ttl.trim_end_matches("ms").parse()).transpose().ok()?;
-    let value = match value {
-        Some(text) => Some(exact(text, value_base64)?),
-        None => None,
+    let value = match (value, value_base64) {
+        (None, None) => None,
+        (text, base64) => Some(exact(text.unwrap_or_default(), base64)?),
     };
     Some(StepResult { found, version, value, lifetime: millis.map(Duration::from_millis), number })
 }

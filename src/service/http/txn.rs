@@ -6,7 +6,7 @@ use smallvec::SmallVec;
 use super::{
     bodies::read_body,
     error::ApiError,
-    escaped::{Escaped, Form},
+    escaped::Escaped,
     parse,
     request::{program::program, session::ClientSession},
 };
@@ -91,8 +91,7 @@ fn write_result(json: &mut Escaped<'_>, result: StepResult, has_number: bool) ->
         StepResult::Found(None) => write_state(json, false, None),
         StepResult::Found(Some(Found { value, version, millis_left })) => {
             write_state(json, true, Some(version));
-            json.field(r#","value""#, Form::Text, &value)?;
-            json.exact_field(r#","value-base64""#, &value)?;
+            json.value(&value)?;
             if let Some(millis) = millis_left {
                 json.formatted(format_args!(r#","ttl":"{millis}ms""#));
             }

@@ -3,7 +3,6 @@
 
 use std::{
     collections::BTreeMap,
-    fmt,
     io::{self, Write},
     sync::{
         Arc, Mutex, OnceLock, Weak,
@@ -13,7 +12,6 @@ use std::{
 
 use base64::{display::Base64Display, prelude::BASE64_STANDARD};
 use bytes::Bytes;
-use serde::Serializer;
 
 use crate::{
     api::watch::{Data, Event},
@@ -23,9 +21,6 @@ use crate::{
 
 /// The end of the line `data`.
 const DATA_END: &str = "}\n";
-
-/// Bytes of a value that are escaped at once.
-const PIECE_BYTES: usize = 16 << 10;
 
 /// The texts that some watcher has yet to write.
 #[derive(Default)]
@@ -86,59 +81,33 @@ impl LongValues {
     }
 }
 
-/// The text of a [`LongValue`]. A binary value is shown twice and has four times its length, so the text is written
-/// straight to its place, without the strings of which [`Event::lines`] makes it.
+/// The text of a [`LongValue`]. It is written straight to its place, without the copy in base64 that
+/// [`Event::lines`] makes of a binary value.
 fn write_text(mut out: impl Write, key: &Bytes, version: u64, value: &[u8]) -> io::Result<()> {
     let empty = Event::Put { key: key.clone(), value: Bytes::new(), version, ttl_ms: None, listed: false };
     let fields = serde_json::to_vec(&Data { value: None, ..empty.data() })?;
     write!(out, "event: {}\ndata: ", empty.name())?;
     out.write_all(fields.strip_suffix(b"}").expect("it is an object"))?;
+    let Ok(text) = str::from_utf8(value) else {
+        return write!(out, r#","value-base64":"{}""#, Base64Display::new(value, &BASE64_STANDARD));
+    };
     out.write_all(br#","value":"#)?;
-    let lossy = fmt::from_fn(|text| {
-        // Binary values have a chunk every few bytes, and a call of the serializer costs more than these.
-        let mut piece = String::new();
-        for chunk in value.utf8_chunks() {
-            if piece.len() + chunk.valid().len() > PIECE_BYTES {
-                text.write_str(&piece)?;
-                text.write_str(chunk.valid())?;
-                piece.clear();
-            } else {
-                piece.push_str(chunk.valid());
-            }
-            if !chunk.invalid().is_empty() {
-                piece.push(char::REPLACEMENT_CHARACTER);
-            }
-        }
-        text.write_str(&piece)
-    });
-    serde_json::Serializer::new(&mut out).collect_str(&lossy)?;
-    if str::from_utf8(value).is_err() {
-        write!(out, r#","value-base64":"{}""#, Base64Display::new(value, &BASE64_STANDARD))?;
-    }
-    Ok(())
+    Ok(serde_json::to_writer(out, text)?)
 }
 
 /// The length of what [`write_text`] writes. Each watcher that waits for memory asks again, so it escapes nothing.
 fn text_bytes(key: &Bytes, version: u64, value: &[u8]) -> usize {
     let mut without_value = Vec::new();
     write_text(&mut without_value, key, version, &[]).expect("a vector takes all bytes");
-    let mut bytes = without_value.len();
-    for chunk in value.utf8_chunks() {
-        for byte in chunk.valid().as_bytes() {
-            bytes += match byte {
-                b'"' | b'\\' | b'\x08' | b'\x0c' | b'\n' | b'\r' | b'\t' => 2,
-                ..b' ' => r"\u0000".len(),
-                _ => 1,
-            };
-        }
-        if !chunk.invalid().is_empty() {
-            bytes += char::REPLACEMENT_CHARACTER.len_utf8();
-        }
-    }
     if str::from_utf8(value).is_err() {
-        bytes += r#","value-base64":"""#.len() + value.len().div_ceil(3) * 4;
+        return without_value.len() + "-base64".len() + value.len().div_ceil(3) * 4;
     }
-    bytes
+    let escaped_bytes = |byte: &u8| match byte {
+        b'"' | b'\\' | b'\x08' | b'\x0c' | b'\n' | b'\r' | b'\t' => 2,
+        ..b' ' => r"\u0000".len(),
+        _ => 1,
+    };
+    without_value.len() + value.iter().map(escaped_bytes).sum::<usize>()
 }
 
 impl LongValue {

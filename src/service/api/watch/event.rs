@@ -80,8 +80,8 @@ pub enum Code {
     Unavailable,
 }
 
-/// The `data` of an event of a watch. Bytes that are not UTF-8 are shown as replacement characters, and come in base64
-/// too.
+/// The `data` of an event of a watch. In a key, bytes that are not UTF-8 are shown as replacement characters, and the key
+/// comes in base64 too.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
@@ -89,7 +89,7 @@ pub struct Data<'a> {
     /// The key of `put`, `delete` and `expire`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<Cow<'a, str>>,
-    /// The value of `put`.
+    /// The value of `put`. It is left out if it is not UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub value: Option<Cow<'a, str>>,
     /// The version of that value, in decimal digits as `/txn` takes it.
@@ -139,7 +139,10 @@ impl Event {
         match self {
             Event::Put { key, value, version, ttl_ms, listed } => {
                 (data.key, data.key_base64) = shown(key);
-                (data.value, data.value_base64) = shown(value);
+                match str::from_utf8(value) {
+                    Ok(text) => data.value = Some(text.into()),
+                    Err(_) => data.value_base64 = Some(BASE64_STANDARD.encode(value)),
+                }
                 data.version = Some(version.to_string());
                 data.ttl_ms = *ttl_ms;
                 data.listed = listed.then_some(true);
@@ -271,6 +274,13 @@ mod tests {
     use proptest::{collection::vec, prelude::*};
 
     use super::*;
+
+    #[test]
+    fn a_value_that_is_not_text_comes_only_in_base64() {
+        let value = Bytes::from_static(b"\xff");
+        let event = Event::Put { key: "k".into(), value, version: 3, ttl_ms: None, listed: false };
+        assert_eq!(event.lines(), b"event: put\ndata: {\"key\":\"k\",\"version\":\"3\",\"value-base64\":\"/w==\"}\n");
+    }
 
     proptest! {
         #[test]

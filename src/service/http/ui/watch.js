@@ -14,7 +14,7 @@ const shortened = text => printable([...text.slice(0, LETTERS_SHOWN)].join("")) 
 const rangeText = ({ start, end }) => `[${shortened(start)}, ${shortened(end)})`;
 
 const CHANGES = {
-  put: ({ key, value }) => `${shortened(key)} is set to ${shortened(value)}`,
+  put: ({ key, value }) => `${shortened(key)} is set to ${value === undefined ? "bytes that are not text" : shortened(value)}`,
   delete: ({ key }) => `${shortened(key)} is deleted`,
   expire: ({ key }) => `${shortened(key)} has expired`,
   "delete-range": range => `the keys in ${rangeText(range)} are deleted`,
