@@ -72,7 +72,7 @@ must drain node1
 must remove-store node1
 must prophet remove node1
 within 30 "the status names the third member" advises "restart node3"
-sed -i '/^  node1:/,/volumes:/d' compose.yml
+sed -i '/^  node1:/,/volumes:/d; /depends_on:/s/ node1,//' compose.yml
 echo PEERS=node0,node2,node3 >>.env
 restart node3
 has_three_members() { [ "$(ctl prophet | grep -c 'voter\|leader')" = 3 ]; }
@@ -111,7 +111,12 @@ curl -sf "http://$node0:9464/metrics" | grep '^matrixkv_peer_round_trip_seconds{
 has_point_after() { [ "$(ctl -o json status | jq '."last-point"')" -gt "$1" ]; }
 within 120 "the backup has a point after the last write" has_point_after $((EPOCHSECONDS + 1))
 
+# The backup stores its last point while the nodes still run.
+docker wait "$(compose ps -q backup)" >"$work/backup.status" &
+waiter=$!
 compose down
+wait "$waiter"
+[ "$(cat "$work/backup.status")" = 0 ] || fail "\`down\` has left the backup without its last point"
 [ -z "$(docker ps -aq --filter "label=com.docker.compose.project=$project")" ] || fail "\`down\` has left a container"
 cp -a . "$work/drill"
 (cd "$work/drill" && ./setup.sh && compose down -v -t 1) || fail "the drill"

@@ -1,6 +1,9 @@
 # A cluster for real use: three members, and further stores that are enabled by their profiles. In this directory, run:
+#   [ -e .env ] || echo COMPOSE_PROJECT_NAME=matrixkv-$RANDOM >.env
 #   docker compose up -d
 #   echo COMPOSE_PROFILES=node3,node4 >>.env && docker compose up -d
+# Without the first line all checkouts are the project `docker`, and share their containers and volumes. A top-level `name`
+# cannot demand it, since docker-compose 1 refuses that key.
 # The ports are published on this machine only, since the nodes have no credentials. docs/containers.md has the rest.
 x-node: &node
   image: matrixkv

@@ -74,6 +74,8 @@ services:
   backup:
     <<: *container
     restart: always
+    # So `down` and `stop` wait for its last point before they stop the members. A node with a profile cannot be listed.
+    depends_on: [node0, node1, node2]
     command: [ctl, backup, "${BACKUPS:-/data/matrixkv/nightly}", --follow, --keep, "${KEEP:-7}"]
     # The backup does not get the cluster's secret, with which it could pose as a node.
     environment: { <<: *client, MATRIXKV_CA: /secrets/ca.crt, MATRIXKV_CERT: /secrets/tls.crt, MATRIXKV_KEY: /secrets/tls.key }
