@@ -255,6 +255,8 @@ fn several_nodes_on_an_untrusted_network_get_users_only_by_a_restore() {
     let (code, _, error) = ctl(&second, &["user", "add", "root", "--role", "admin"]);
     assert_eq!(code, 1, "{error}");
     assert_names_remedies(&error);
+    let (code, _, error) = ctl(&second, &["user", "add", "matrixkv-restore", "--role", "admin"]);
+    assert!(code == 2 && error.contains("reserved"), "{error}");
 
     assert!(old.writes("k", "private"));
     let (admin, backup) =

@@ -11,7 +11,7 @@ use serde_json::json;
 use super::{
     End, ask, decode,
     operate::refused,
-    print_answer, print_done, show,
+    print_answer, print_done, show, usage,
     waiting::{Progress, look, refused_handshake},
 };
 use crate::{
@@ -176,6 +176,10 @@ pub(super) async fn run<E: Env>(env: &E, nodes: &[String], command: UserCommand)
         UserCommand::Remove { name } => {
             let done = format!("{name} is removed");
             print_done(send(env, nodes, Change::Remove { name }).await, done)
+        }
+        // Prophet exempts this user from the rule for the first one, and the next restore would remove it.
+        UserCommand::Add { name, .. } if name == crate::types::User::RESTORER => {
+            usage(&format!("the name {name} is reserved for `ctl restore`; choose another one"))
         }
         UserCommand::Add { name, read, write, role, keyspace, backup, save_ca: _ } => {
             let prefixes_apply = is_shared_keyspace(&name, keyspace.as_deref());
