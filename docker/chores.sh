@@ -111,12 +111,12 @@ curl -sf "http://$node0:9464/metrics" | grep '^matrixkv_peer_round_trip_seconds{
 has_point_after() { [ "$(ctl -o json status | jq '."last-point"')" -gt "$1" ]; }
 within 120 "the backup has a point after the last write" has_point_after $((EPOCHSECONDS + 1))
 
-# The backup stores its last point while the nodes still run.
-docker wait "$(compose ps -q backup)" >"$work/backup.status" &
-waiter=$!
+began=$EPOCHREALTIME
 compose down
-wait "$waiter"
-[ "$(cat "$work/backup.status")" = 0 ] || fail "\`down\` has left the backup without its last point"
+events=$(docker events --since "$began" --until "$EPOCHREALTIME" --filter "label=com.docker.compose.project=$project" \
+    --filter event=kill --filter event=die --format '{{.Action}} {{index .Actor.Attributes "com.docker.compose.service"}}')
+before_backup=${events%die backup*}
+[[ $before_backup != *"kill node0"* ]] || fail "\`down\` has stopped a member before the backup had its last point: $events"
 [ -z "$(docker ps -aq --filter "label=com.docker.compose.project=$project")" ] || fail "\`down\` has left a container"
 cp -a . "$work/drill"
 (cd "$work/drill" && ./setup.sh && compose down -v -t 1) || fail "the drill"

@@ -12,13 +12,14 @@ use indicatif::BinaryBytes;
 
 use super::out::escape;
 use crate::{
+    backup::TtlLines,
     engine::{Engine, EngineError, Salvage, View},
     env::{
         Disk, Env,
         real::{ReadOnlyDisk, RealEnv},
     },
     http::rows::FIRST_LINE,
-    store::{self, Inspection, Rescued},
+    store::{self, Inspection, Rescued, RescuedTtl},
     types::KeyRange,
 };
 
@@ -32,7 +33,7 @@ pub struct InspectArgs {
     /// Fail also where rows of destroyed replicas are still to be swept
     #[arg(long)]
     pub swept: bool,
-    /// Print all rows instead, for `matrixkv ctl load`. Writes that stand only in a raft log are comments, and
+    /// Print all rows with their TTLs instead, for `matrixkv ctl load`. Writes that stand only in a raft log are comments, and
     /// so are the keys that cannot be read
     #[arg(long, conflicts_with = "swept")]
     pub rows: bool,
@@ -144,10 +145,14 @@ fn print_rows(
         written =
             written.and_then(|()| writeln!(out, "# damaged, so writes may be missing from, and up to: {start}\t{end}"));
     }
+    let mut ttl_lines = TtlLines::default();
     let read = store::rescue_with(open, |row| {
         lacks += usize::from(matches!(row, Rescued::Damaged(_) | Rescued::Gap(..)));
         let line = match &row {
-            Rescued::Row(key, value) => format!("{}\t{}", escape(key), escape(value)),
+            Rescued::Row(key, value, None) => format!("{}\t{}", escape(key), escape(value)),
+            Rescued::Row(key, value, Some(RescuedTtl { millis, stamp })) => {
+                format!("{}{}\t{}", ttl_lines.before_row(*millis, *stamp), escape(key), escape(value))
+            }
             Rescued::Doubtful(key, value) => format!("# perhaps old: {}\t{}", escape(key), escape(value)),
             Rescued::Logged(key, Some(value)) => {
                 format!("# perhaps written later: {}\t{}", escape(key), escape(value))

@@ -11,9 +11,10 @@ use serde_json::Value;
 
 use crate::{
     backup_series::{IN_S3, Series},
+    restored_ttls::{ShiftedClock, ttl_of},
     restored_versions::next_version,
     s3::server::{Fault, Server},
-    support::{Folder, Node, asked, done, signal, single, within},
+    support::{Folder, Node, asked, done, signal, single, wait, within},
 };
 
 /// A running `ctl backup --follow`. Dropping it kills it.
@@ -65,8 +66,9 @@ fn next_point(series: &Series) -> String {
     last().unwrap()
 }
 
+/// The lines of all keys, without the comments that have their TTLs.
 fn rows(node: &Node) -> String {
-    done(node, &["scan", "--all"])
+    done(node, &["scan", "--all"]).split_inclusive('\n').filter(|line| !line.starts_with('#')).collect()
 }
 
 /// The names and the stored bytes of the points in S3.
@@ -74,6 +76,31 @@ fn points(s3: &Server) -> Vec<(String, Vec<u8>)> {
     let bucket = s3.bucket();
     let points = bucket.objects.iter().filter(|(key, _)| key.ends_with(".point"));
     points.map(|(key, (bytes, _))| (key.clone(), bytes.clone())).collect()
+}
+
+#[test]
+fn a_step_of_the_command_s_clock_ages_no_key() {
+    needs_linux!();
+    let folder = Folder::new();
+    let s3 = Server::start();
+    let (node, spare) = (single(&folder, ""), single(&folder, ""));
+    let root = folder.0.join("series").display().to_string();
+    let series = Series { s3: &s3, node: &node, root: &root };
+    within("it serves", || node.request("PUT", "/kv/session?ttl=30m", b"v").status == 200);
+    let clock = ShiftedClock::new(&folder.0);
+    let mut command = s3.command(&node, &["backup", &root, "--follow"]);
+    command.envs(clock.variables());
+    let mut continuous = Continuous::of(&series, command);
+    continuous.says("the points can be restored");
+    clock.set_ahead(1);
+    let before = ttl_of(&node, "session").unwrap();
+    signal("-TERM", continuous.child.id());
+    wait(&mut continuous.child);
+    continuous.says("the last point is stored");
+
+    done(&spare, &["restore", &root, "--at", "latest"]);
+    let restored = ttl_of(&spare, "session").expect("the key is there, with a TTL");
+    assert!((ttl_of(&node, "session").unwrap()..before + 2000).contains(&restored), "{restored} ms after {before} ms");
 }
 
 #[test]

@@ -117,6 +117,8 @@ fn writes_have_conditions_and_ttls(node: &Node) {
         let (found, _, stderr) = ctl(node, &command.split(' ').collect::<Vec<_>>());
         assert_eq!(found, code, "{command}: {stderr}");
     }
+    let dash = fed(Command::new(MATRIXKV).args(["ctl", "--node", &node.plan.host, "set", "k", "-"]), b"input");
+    assert_eq!(dash.status.code(), Some(2), "the dash may mean the input");
     assert!(node.reads("k", "-1") && node.reads("new", "-"));
     assert!(node.request("GET", "/kv/k", b"").head.contains("\r\nttl: 3"));
 }

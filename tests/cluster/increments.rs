@@ -47,7 +47,7 @@ fn a_chain_restores_exactly_and_a_broken_one_not_at_all() {
     assert_eq!(done(&new, &["scan", "--all"]), "", "a refused restore has written");
 
     assert!(done(&new, &["restore", moved, first, second]).contains("4 of 4 keys"));
-    assert_eq!(done(&new, &["scan", "--all"]), done(&old, &["scan", "--all"]));
+    assert_eq!(done(&new, &["-o", "json", "scan"]), done(&old, &["-o", "json", "scan"]));
     let has_ttl = |key: &str| new.request("GET", &format!("/kv/{key}"), b"").head.contains("ttl: ");
     assert!(has_ttl("kept") && !has_ttl("freed"));
 
@@ -124,7 +124,7 @@ fn a_prefix_comes_back_and_newer_values_stay() {
     let restore = |more: &[&str]| done(&node, &[&["restore", &backup], more].concat());
 
     let counted = restore(&["--prefix", "a/", "--dry-run", "-o", "json"]);
-    assert_eq!(counted.trim(), r#"{"different":1,"equal":1,"keys":3,"missing":1}"#);
+    assert_eq!(counted.trim(), r#"{"different":1,"ended":0,"equal":1,"keys":3,"missing":1}"#);
     assert!(node.has_nothing_at("a/gone"));
     assert!(restore(&["--prefix", "a/"]).contains("2 of 3 keys are in the cluster"));
     assert!(node.request("GET", "/kv/a/gone", b"").head.contains("ttl: ") && node.reads("a/newer", "new"));

@@ -79,6 +79,7 @@ mod redis_replies;
 mod rejoining;
 mod releases;
 mod reserved;
+mod restored_ttls;
 mod restored_versions;
 mod returns;
 mod reverse_scans;

@@ -120,22 +120,17 @@ fn cluster_with_a_secret_serves_an_application_and_shuts_strangers_out() {
 fn certificate_is_renewed_when_the_clock_moves_in_either_direction() {
     needs_linux!();
     let folder = Folder::new();
-    let (secret, library, days) = (new_secret(&folder, "secret"), folder.0.join("clock.so"), folder.0.join("days"));
-    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/support/shifted_clock.c");
-    assert!(Command::new("cc").args(["-shared", "-fPIC", source, "-o"]).arg(&library).status().unwrap().success());
+    let secret = new_secret(&folder, "secret");
+    let clock = crate::restored_ttls::ShiftedClock::new(&folder.0);
     let mut plan = with_secret(Plan::member(&folder.0, &next_host(), "", ""), &secret);
-    plan.launcher = vec![
-        "env",
-        format!("LD_PRELOAD={}", library.display()).leak(),
-        format!("CLOCK_SHIFT_FILE={}", days.display()).leak(),
-    ];
+    plan.launcher = clock.launcher();
     let node = plan.start();
     let health = || ctl(&node, &["--ca", &secret, "health"]);
     within("the node serves", || health().0);
     // This client keeps the true time, so it sees the dates of the node's certificate move.
-    fs::write(&days, [0; 400]).unwrap();
+    clock.set_ahead(400);
     within("the node has a certificate for its time", || health().1.contains("is not valid yet"));
-    fs::write(&days, [0; 170]).unwrap();
+    clock.set_ahead(170);
     within("a clock that is wrong by 170 days cuts no client off", || health().0);
 }
 

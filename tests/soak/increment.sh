@@ -19,7 +19,8 @@ rows 0 125 999999 second | all_ctl load -
 rows 1000000 1 1000999 new | all_ctl load -
 each_key '[0000007-0999999:1000]' -X DELETE
 all_ctl backup "$work/increment" --since "$work/full"
-all_ctl scan --all >"$work/expected"
+# The comments have the TTLs, which shrink.
+all_ctl scan --all | grep -v '^#' >"$work/expected"
 [ "$(wc -l <"$work/expected")" -eq 1000000 ] || fail "the cluster lacks keys"
 
 bytes() { cat "$work/$1"/* | wc -c; }
@@ -31,5 +32,5 @@ stop_all
 rm -r "$work"/node?
 start_all
 all_ctl restore "$work/increment"
-all_ctl scan --all | cmp - "$work/expected" || fail "the restored cluster differs"
+all_ctl scan --all | grep -v '^#' | cmp - "$work/expected" || fail "the restored cluster differs"
 say "the chain restores exactly"

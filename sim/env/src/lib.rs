@@ -124,6 +124,13 @@ impl SimEnv {
         env
     }
 
+    /// This new world with a wall clock of its own, which steps without the other programs of its machine.
+    #[must_use]
+    pub fn with_wall_clock(mut self, wall_clock: WallClock) -> Self {
+        Arc::get_mut(&mut self.0).expect("a new world has no clone").wall_clock = wall_clock;
+        self
+    }
+
     fn start(setup: SimEnvSetup, cpu: Cpu, witness: Option<Arc<dyn Witness>>) -> Self {
         let SimEnvSetup { node, seed, disk, net, trace } = setup;
         assert_eq!(seed, net.seed(), "one seed decides a world");

@@ -119,19 +119,20 @@ fn judge_rescue(view: &View, machines: &[KvMachine]) -> Result<Option<String>, E
     for range in machines.iter().map(|machine| &machine.shard().range) {
         for row in view.scan(Table::Data, &range.start, &range.end)? {
             let (key, row) = row?;
-            left.extend(Row::decode(&row)?.content.map(|content| (key, content.value)));
+            left.extend(Row::decode(&row)?.content.map(|content| (key, (content.value, content.expiry.is_some()))));
         }
     }
     let mut wrong = None;
     rescue(view, |rescued| {
-        if let Rescued::Row(key, value) = rescued
-            && left.remove(&key) != Some(value)
+        if let Rescued::Row(key, value, ttl) = rescued
+            && left.remove(&key) != Some((value, ttl.is_some()))
         {
             wrong = Some(key);
         }
     })?;
     left.retain(|key, _| !machines.iter().any(|own| own.has_deleted_ranges() && own.shard().range.contains(key)));
-    let wrong = wrong.map(|key| format!("a rescue gives a value of {} that no replica has", show::bytes(&key)));
+    let wrong =
+        wrong.map(|key| format!("a rescue gives a value or a TTL of {} that no replica has", show::bytes(&key)));
     Ok(wrong.or_else(|| left.keys().next().map(|key| format!("a rescue lacks the value of {}", show::bytes(key)))))
 }
 

@@ -42,6 +42,9 @@ pub fn draw(seed: u64, length: impl Into<Length>, profile: &Profile) -> (Knobs, 
     let is_dense = workload::Etcd::has_own_seed(seed);
     let families = if is_dense { Vec::from_iter(workload::Etcd::FAMILIES) } else { draw_families(&mut rng) };
     families.iter().for_each(|family| (family.knobs)(&mut knobs, &mut seeded_rng(seed, family.name)));
+    if !is_dense {
+        workload::Backups::add_to_some(&mut knobs);
+    }
     workload::Etcd::add_to_some(&mut knobs);
     let knobs = knobs.with_enough_time();
     let kinds: Vec<_> = families.iter().flat_map(|family| family.faults).copied().collect();

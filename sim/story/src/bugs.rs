@@ -176,6 +176,10 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
             (&[Backup], &[Scenario("backups::a_restored_cluster_equals_its_backup")])
         }
         Bug::RestoreRepeatsVersions => (&[Backup], &[Scenario("backups::a_restored_cluster_equals_its_backup")]),
+        Bug::RestoreIgnoresStamp => (&[Backup], &[Scenario("backups::a_chain_of_increments_restores_exactly")]),
+        Bug::AgePointsByWallClock => {
+            (&[Backup], &[Scenario("backups::each_point_of_a_continuous_backup_shows_its_cut")])
+        }
         Bug::OmitDeletions => (&[Backup], &[Scenario("backups::a_chain_of_increments_restores_exactly")]),
         Bug::FoundOnSilence | Bug::WriteUnreplicated => {
             (&[Administration], &[Scenario("prophet::peers_wait_for_each_other_and_for_replicas")])

@@ -205,6 +205,10 @@ bugs! {
     TakeLivingKeys = "recover-over-a-living-shard",
     /// A backup leaves out the TTLs of keys.
     BackUpNoLifetimes = "back-up-without-ttls",
+    /// A restore gives each key the TTL that it had left in the backup, however old that is.
+    RestoreIgnoresStamp = "restore-ignores-stamp",
+    /// A restore ages the unchanged keys of a point by the wall clock of the machine that has made it.
+    AgePointsByWallClock = "age-points-by-wall-clock",
     /// A restore sends text as JSON, whose escapes make a valid value longer than a body may be.
     RestoreAsJson = "restore-as-json",
     /// A turn that changes term or vote, and appends no entry, is committed without a sync.

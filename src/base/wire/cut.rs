@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{LockOwner, Settlements};
-use crate::types::{Incarnation, KeyRange, Order, StoreId};
+use crate::types::{Incarnation, KeyRange, Order, ShardId, StoreId};
 
 /// The name of a cut. It is random, and ends with a hash of its user's name, so every node can check the owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -157,6 +157,11 @@ pub enum CutReply {
     /// To [`CutStep::Pause`]: shared cuts take all pauses at present, so this cut has to be a [`CutStep::Copy`] of the
     /// next one. Only a store that has had [`CutStep::AnnounceShared`] says so.
     UseShared,
+    /// [`Self::Page`] with its [`CutPage::stamp`]. Shards have a stamp only from
+    /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`] on, so no older build gets this reply or the next one.
+    StampedPage(CutPage, u64),
+    /// [`Self::Revisions`], if some of the pieces have a stamp.
+    StampedRevisions(StoreId, Incarnation, Vec<PieceRevision>, Vec<PieceTime>),
 }
 
 /// A cut that began after a node asked for it, and that the node has to release.
@@ -181,6 +186,17 @@ pub struct PieceRevision {
     pub more_locks_from: Option<Bytes>,
 }
 
+/// The moment of a piece, by which a continuous backup ages the TTLs of unchanged keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PieceTime {
+    /// Its shard.
+    pub shard: ShardId,
+    /// The time of that shard in the view, in milliseconds.
+    pub time: u64,
+    /// See [`CutPage::stamp`].
+    pub stamp: u64,
+}
+
 /// The keys of some changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangedKeys {
@@ -201,6 +217,9 @@ pub struct CutPage {
     pub next: Option<Bytes>,
     /// The end of the piece; empty if no other follows.
     pub end: Bytes,
+    /// The Unix time in milliseconds from which the TTLs count. It travels in [`CutReply::StampedPage`].
+    #[serde(skip)]
+    pub stamp: Option<u64>,
 }
 
 /// A key in a cut.

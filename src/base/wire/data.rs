@@ -57,8 +57,8 @@ pub enum Op {
     Range(Box<RangeOp>),
 }
 
-/// The part of each row that a scan returns. All but the first need [`crate::types::ClusterVersion::BULK`], and read
-/// no values, so their pages have as many rows as the limit of bytes has room for keys.
+/// The part of each row that a scan returns. Those without values need [`crate::types::ClusterVersion::BULK`], and
+/// their pages have as many rows as the limit of bytes has room for keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ScanDetail {
     /// Keys and values.
@@ -70,6 +70,35 @@ pub enum ScanDetail {
     /// [`Answer::Counted`] with the bytes of the stored rows in place of their number. It waits for no lock. Since
     /// [`crate::types::ClusterVersion::ETCD_FIGURES`].
     Size,
+    /// Keys, each with an encoded [`TimedValue`]. Only a leader answers. Since
+    /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
+    Timed,
+}
+
+impl ScanDetail {
+    /// Whether a scan reads the values of its rows.
+    pub fn has_values(self) -> bool {
+        matches!(self, ScanDetail::Values | ScanDetail::Timed)
+    }
+}
+
+/// The content of a row in a scan for [`ScanDetail::Timed`]. It is encoded in the place of the value, so that these rows
+/// are joined and checked like any others.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TimedValue {
+    /// The value.
+    pub value: Value,
+    /// The milliseconds that are left of its TTL, if it has one.
+    pub millis_left: Option<u64>,
+    /// See [`Exported::stamp`].
+    pub stamp: Option<u64>,
+}
+
+impl TimedValue {
+    /// Its form in a row.
+    pub fn into_row(self) -> Bytes {
+        super::encode(&TimedValue { stamp: self.millis_left.and(self.stamp), ..self }).into()
+    }
 }
 
 impl Op {
@@ -165,6 +194,7 @@ impl Op {
     /// The first version of a cluster whose followers answer it.
     pub fn followers_answer_since(&self) -> Option<ClusterVersion> {
         match self {
+            Op::Scan { detail: ScanDetail::Timed, .. } => None,
             Op::Read(_) | Op::Scan { .. } => Some(ClusterVersion::FOLLOWER_READS),
             Op::Txn(op) if matches!(**op, TxnOp::Look(_)) => Some(ClusterVersion::FOLLOWER_LOOKS),
             Op::Range(op) if matches!(**op, RangeOp::Check(_)) => Some(ClusterVersion::SAFE_DEFAULTS),
@@ -204,6 +234,9 @@ pub struct Exported {
     /// Each row with a TTL by its place in the page, with the milliseconds that it had left at the moment of the
     /// first page. `None` unless the export wants them.
     pub ttls: Option<Vec<(usize, u64)>>,
+    /// The Unix time in milliseconds from which `ttls` count. A shard has one only from
+    /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`] on.
+    pub stamp: Option<u64>,
 }
 
 /// A request to the leader of a shard.

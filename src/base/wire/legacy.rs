@@ -172,6 +172,7 @@ enum OpForm<'a> {
     ReverseScan(Cow<'a, KeyRange>, u32, u32, ScanDetail),
     /// The flag says that the scan descends.
     Part(Cow<'a, KeyRange>, u32, u32, ScanDetail, bool),
+    ScanTimed(Cow<'a, KeyRange>, u32, u32),
 }
 
 impl Op {
@@ -184,6 +185,7 @@ impl Op {
             OpForm::Range(op) if matches!(**op.as_ref(), RangeOp::RaiseGeneration { .. } | RangeOp::Check(_)) => {
                 ClusterVersion::SAFE_DEFAULTS
             }
+            OpForm::ScanTimed(..) | OpForm::ReverseScan(.., ScanDetail::Timed) => ClusterVersion::SAFE_DEFAULTS,
             OpForm::Part(..) => ClusterVersion::SAFE_DEFAULTS,
             _ => ClusterVersion::OLDEST,
         }
@@ -216,6 +218,7 @@ impl OpForm<'_> {
                     ScanDetail::Keys => OpForm::ScanKeys,
                     ScanDetail::Count => OpForm::Count,
                     ScanDetail::Size => OpForm::Size,
+                    ScanDetail::Timed => OpForm::ScanTimed,
                 };
                 form(Borrowed(range), *rows_max, *bytes_max)
             }
@@ -258,6 +261,7 @@ impl OpForm<'_> {
             OpForm::Scan(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::Values),
             OpForm::ScanKeys(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::Keys),
             OpForm::Count(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::Count),
+            OpForm::ScanTimed(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::Timed),
             OpForm::Size(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::Size),
             OpForm::ReverseScan(range, rows_max, bytes_max, detail) => Op::Scan {
                 range: range.into_owned(),
@@ -319,6 +323,7 @@ enum ReplyForm<'a> {
     Counted(u64, Cow<'a, Option<Bytes>>),
     /// With the Unix time of the shard.
     TxnAt(Cow<'a, TxnAnswer>, u64),
+    ExportedStamped(Page<'a>, Cow<'a, [(usize, u64)]>, u64),
 }
 
 impl ReplyForm<'_> {
@@ -332,11 +337,12 @@ impl ReplyForm<'_> {
             },
             DataReply::Done(Answer::Rows { rows, next }) => ReplyForm::Rows(Borrowed(rows), Borrowed(next)),
             DataReply::Done(Answer::Counted { keys, next }) => ReplyForm::Counted(*keys, Borrowed(next)),
-            DataReply::Done(Answer::Exported(Exported { rows, end, next, ttls })) => {
+            DataReply::Done(Answer::Exported(Exported { rows, end, next, ttls, stamp })) => {
                 let page = Page(Borrowed(rows), Borrowed(end), Borrowed(next));
-                match ttls {
-                    Some(ttls) => ReplyForm::ExportedTimed(page, Borrowed(ttls)),
-                    None => ReplyForm::Exported(page),
+                match (ttls, stamp) {
+                    (Some(ttls), Some(stamp)) => ReplyForm::ExportedStamped(page, Borrowed(ttls), *stamp),
+                    (Some(ttls), None) => ReplyForm::ExportedTimed(page, Borrowed(ttls)),
+                    (None, _) => ReplyForm::Exported(page),
                 }
             }
             DataReply::Done(Answer::Txn(answer)) => ReplyForm::of_txn(answer),
@@ -370,9 +376,9 @@ impl ReplyForm<'_> {
                 found.map(|(version, millis_left, value)| Found { value: value.into_owned(), version, millis_left });
             Answer::Found(found, detail)
         };
-        let exported = |Page(rows, end, next), ttls| {
+        let exported = |Page(rows, end, next), ttls, stamp| {
             let (rows, end, next) = (rows.into_owned(), end.into_owned(), next.into_owned());
-            Answer::Exported(Exported { rows, end, next, ttls })
+            Answer::Exported(Exported { rows, end, next, ttls, stamp })
         };
         DataReply::Done(match self {
             ReplyForm::Refused(refusal) => return DataReply::Refused(refusal.into_owned()),
@@ -392,8 +398,9 @@ impl ReplyForm<'_> {
             }
             ReplyForm::Rows(rows, next) => Answer::Rows { rows: rows.into_owned(), next: next.into_owned() },
             ReplyForm::Counted(keys, next) => Answer::Counted { keys, next: next.into_owned() },
-            ReplyForm::Exported(page) => exported(page, None),
-            ReplyForm::ExportedTimed(page, ttls) => exported(page, Some(ttls.into_owned())),
+            ReplyForm::Exported(page) => exported(page, None, None),
+            ReplyForm::ExportedTimed(page, ttls) => exported(page, Some(ttls.into_owned()), None),
+            ReplyForm::ExportedStamped(page, ttls, stamp) => exported(page, Some(ttls.into_owned()), Some(stamp)),
             ReplyForm::Txn(answer) => Answer::Txn(answer.into_owned()),
             ReplyForm::TxnAt(answer, unix_time) => {
                 let mut answer = answer.into_owned();
@@ -499,7 +506,8 @@ mod tests {
             Done(Answer::Written(Written { judged: Judged { is_done, version }, number, old, detail }))
         };
         let rows = || vec![("k".into(), "v".into())];
-        let page = |next, ttls| Done(Answer::Exported(Exported { rows: rows(), end: "z".into(), next, ttls }));
+        let page =
+            |next, ttls| Done(Answer::Exported(Exported { rows: rows(), end: "z".into(), next, ttls, stamp: None }));
         let replies: [(DataReply, &[u8]); 15] = [
             (found(0, None, ReadDetail::Value), b"\x00\x01\x01v"),
             (Done(Answer::Found(None, ReadDetail::Value)), b"\x00\x00"),

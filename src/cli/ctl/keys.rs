@@ -118,6 +118,10 @@ pub struct Verify {
 pub struct Bulk {
     #[command(flatten)]
     pub(super) file: RowsFile,
+    /// Give each key the TTL that it had left in the file. Without it, the time since the file's stamp is subtracted,
+    /// and keys whose TTL has ended are skipped
+    #[arg(long)]
+    pub(super) keep_ttls: bool,
     /// Number of concurrent requests
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u64).range(1..=4096))]
     pub(super) in_flight: u64,
@@ -179,8 +183,8 @@ pub(super) async fn run<E: Env>(env: &E, nodes: &[String], command: KeyCommand) 
         KeyCommand::Lock(options) => lock::lock(env, &client, options).await,
         KeyCommand::Scan(options) => scan::scan(&client, options).await,
         KeyCommand::Watch(options) => watch::watch(env, &client, options).await,
-        KeyCommand::Load(Bulk { file, in_flight, give_up }) => match file.read() {
-            Ok(pairs) => load::load(env, nodes, pairs, tries(in_flight, give_up)).await,
+        KeyCommand::Load(Bulk { file, keep_ttls, in_flight, give_up }) => match file.read() {
+            Ok(pairs) => load::load(env, nodes, pairs, keep_ttls, tries(in_flight, give_up)).await,
             Err(why) => refused(&why),
         },
         KeyCommand::Verify(Verify { file: None, delete_lost, .. }) => scrub::verify(env, &client, delete_lost).await,
@@ -191,13 +195,15 @@ pub(super) async fn run<E: Env>(env: &E, nodes: &[String], command: KeyCommand) 
     }
 }
 
-/// The argument, or else standard input. `-` is a value as any other, or a script that passes values on would break.
+/// The argument, or else standard input. Beside an input, `-` may mean either, and is refused.
 fn value_of(argument: Option<String>) -> Result<Vec<u8>, End> {
     // With a terminal or /dev/null, the value was rather forgotten.
     let has_input = !fs::metadata("/dev/stdin").is_ok_and(|input| input.file_type().is_char_device());
     if let Some(value) = argument {
         if value == "-" && has_input {
-            eprintln!("matrixkv: warning: the value is \"-\"; to read it from standard input, give no VALUE");
+            return Err(usage(
+                "to read standard input, give no VALUE; to write the value \"-\", pipe it in: printf - | ...",
+            ));
         }
         return Ok(value.into_bytes());
     }

@@ -12,7 +12,15 @@ use crate::{
 /// Refusals that are shown.
 const SHOWN: usize = 20;
 
-pub(super) async fn load<E: Env>(env: &E, nodes: &[String], mut pairs: Pairs, tries: Tries) -> End {
+/// The advice for keys that are skipped.
+pub(super) const KEEP_TTLS: &str = "--keep-ttls gives each key the TTL that it had left when it was saved";
+
+pub(super) async fn load<E: Env>(env: &E, nodes: &[String], mut pairs: Pairs, keep_ttls: bool, tries: Tries) -> End {
+    if keep_ttls {
+        for entry in pairs.values_mut() {
+            entry.stamp = None;
+        }
+    }
     let keyspaces = backup::Rescued::take(&mut pairs);
     let total = pairs.len();
     let plain = async {
@@ -35,6 +43,16 @@ pub(super) async fn load<E: Env>(env: &E, nodes: &[String], mut pairs: Pairs, tr
 
 /// Says how the load of `total` keys went.
 pub(super) fn report(sums: &Sums, total: usize, took: Duration) -> End {
+    if sums.ended > 0 {
+        print_line!("{} of {total} keys are skipped, since their TTL has ended; {KEEP_TTLS}", sums.ended);
+    }
+    if sums.has_kept_ttls {
+        eprintln!(
+            "matrixkv: warning: each key gets the TTL that it had left in the file, since some nodes run an older build or \
+             hold the upgrade open"
+        );
+    }
+    let total = total - sums.ended as usize;
     let rate = sums.done as f64 / took.as_secs_f64().max(0.001);
     print_line!(
         "{} of {total} keys are in after {took:.1?} ({rate:.0} a second); refused for good {}, tried again {}, repeated \

@@ -366,7 +366,12 @@ async fn run<E: Env>(env: &E, nodes: &[String], command: CtlCommand) -> End {
         }
         CtlCommand::Backup(args) => interrupt::until_signal(env, backup::backup(env, nodes, args)).await,
         CtlCommand::Load { file, in_flight, give_up } => {
-            keys::run(env, nodes, KeyCommand::Load(Bulk { file: RowsFile::at(&file), in_flight, give_up })).await
+            keys::run(
+                env,
+                nodes,
+                KeyCommand::Load(Bulk { file: RowsFile::at(&file), keep_ttls: false, in_flight, give_up }),
+            )
+            .await
         }
         CtlCommand::Backups { dir } => series::list(env.disk(), &dir),
         CtlCommand::Restore(args) => restore::restore(env, nodes, args).await,

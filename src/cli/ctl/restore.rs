@@ -64,6 +64,10 @@ pub struct RestoreArgs {
     /// keyspace may be in use, and loses its present keys
     #[arg(long, value_name = "NAME", conflicts_with_all = ["selection", "dry_run"])]
     pub(super) keyspace: Vec<String>,
+    /// Give each key the TTL that it had left in the backup. Without it, the time since then is subtracted, and keys
+    /// whose TTL has ended are skipped
+    #[arg(long)]
+    pub(super) keep_ttls: bool,
     /// Count the keys that are missing in the cluster or have another value there, and change nothing
     #[arg(long)]
     pub(super) dry_run: bool,
@@ -116,7 +120,7 @@ pub(super) async fn restore<E: Env>(env: &E, nodes: &[String], mut args: Restore
         Err(why) => return usage(&why),
     };
     let restored = async {
-        let backup = match args.at {
+        let mut backup = match args.at {
             Some(moment) => {
                 let restorable = Restorable::read(&storages, &args.dirs[0])?;
                 let is_whole = selection.is_none() && args.keyspace.is_empty();
@@ -129,6 +133,9 @@ pub(super) async fn restore<E: Env>(env: &E, nodes: &[String], mut args: Restore
             }
             None => open(&Marking::new(&storages), &args.dirs).inspect(|backup| note_age(env, &storages, backup))?,
         };
+        if args.keep_ttls {
+            backup.keep_ttls();
+        }
         backup.gaps().iter().for_each(|gap| eprintln!("matrixkv: {gap}"));
         if !args.keyspace.is_empty() {
             let tries = tries(args.in_flight, args.give_up);
@@ -143,9 +150,7 @@ pub(super) async fn restore<E: Env>(env: &E, nodes: &[String], mut args: Restore
             );
         }
         if selection.is_some() && keys > 0 {
-            eprintln!(
-                "matrixkv: the keys come back with their old values, also those that were deleted on purpose or have expired since"
-            );
+            eprintln!("matrixkv: the keys come back with their old values, also those that were deleted on purpose");
         }
         if selection.is_none() && backup::locks_out(env, nodes, &backup, tries(args.in_flight, args.give_up)).await {
             eprintln!("matrixkv: warning: {LOCKED_OUT}");
@@ -227,11 +232,17 @@ impl<E: Env> Restore<'_, E> {
         let bar = file::bar(*keys, "comparing");
         let preview = selection.unwrap_or_default().preview(*env, nodes, backup, tries, file::counter(&bar)).await;
         bar.finish_and_clear();
-        let Preview { missing, different, equal } = preview?;
+        let Preview { missing, different, equal, ended } = preview?;
         if out::is_json() {
-            out::print(json!({ "keys": keys, "missing": missing, "different": different, "equal": equal }));
+            out::print(
+                json!({ "keys": keys, "missing": missing, "different": different, "equal": equal, "ended": ended }),
+            );
             return Ok(End::Done);
         }
+        if ended > 0 {
+            print_line!("a restore would skip {ended} of {keys} keys, since their TTL has ended; {}", load::KEEP_TTLS);
+        }
+        let keys = keys - ended as usize;
         let effect = match args.overwrite {
             true => {
                 format!("A restore would add {missing}, replace {different} values, and set all TTLs as in the backup")

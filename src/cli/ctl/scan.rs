@@ -10,13 +10,13 @@ use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use clap::Args;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
-use serde::de::IgnoredAny;
+use serde::{Deserialize, de::IgnoredAny};
 use serde_json::Value;
 
 use super::{End, accepted, decode, operate::refused, rows::is_ambiguous, usage};
 use crate::{
-    api::keys::Scanned,
-    backup::{END_OF_ESCAPES, KEY_BYTES_MAX, PairReader},
+    api::keys::{Scanned, WANT_TTLS},
+    backup::{END_OF_ESCAPES, KEY_BYTES_MAX, PairReader, TtlLines},
     cli::out,
     client::{Client, Page, page},
     env::Env,
@@ -79,6 +79,7 @@ pub(super) struct Pages {
     /// The parameter `consistent` of the first page.
     consistent: Option<bool>,
     is_keys_only: bool,
+    wants_ttls: bool,
     /// The cut that has the later pages of a consistent scan.
     cut: Option<String>,
 }
@@ -92,6 +93,7 @@ impl Pages {
             prefix: prefix.to_owned(),
             consistent: Some(false),
             is_keys_only: false,
+            wants_ttls: false,
             cut: None,
         }
     }
@@ -143,7 +145,7 @@ impl Pages {
     async fn ask<E: Env>(&mut self, client: &Client<E>, parameters: &str) -> Result<Bytes, End> {
         let path = self.path(parameters);
         self.next = None;
-        let answer = client.request("GET", &path, None, &[]).await;
+        let answer = client.request("GET", &path, self.wants_ttls.then_some(WANT_TTLS), &[]).await;
         if self.is_keys_only
             && answer.as_ref().is_ok_and(|answer| answer.status == 400)
             && lacks_keys_only(client).await
@@ -291,6 +293,7 @@ pub(super) async fn scan<E: Env>(client: &Client<E>, scan: Scan) -> End {
     }
     pages.consistent = if count_only { consistent.or(Some(false)) } else { consistent };
     pages.is_keys_only = keys_only;
+    pages.wants_ttls = !out::is_json();
     if count_only {
         let counted = pages.count(client).await;
         pages.release(client).await;
@@ -319,7 +322,7 @@ pub(super) async fn scan<E: Env>(client: &Client<E>, scan: Scan) -> End {
         let print = move || match out::is_json() {
             true => out::try_print(String::from_utf8_lossy(&body)),
             false if keys_only => out::try_bytes(keys_text(&page.rows).as_bytes()),
-            false => out::try_bytes(rows_text(&page.rows).as_bytes()),
+            false => out::try_bytes(rows_text(&page.rows, &ttls_in(&body).map_err(io::Error::other)?).as_bytes()),
         };
         if let Err(error) = pages.print(client, print).await {
             // A store keeps few cuts, so a few runs of `ctl scan | head` would fail all further ones.
@@ -342,16 +345,43 @@ pub(super) async fn scan<E: Env>(client: &Client<E>, scan: Scan) -> End {
     End::Done
 }
 
-/// The rows as they are, unless one of them needs escapes. Then two lines around all of them say so to `ctl load`.
-fn rows_text(rows: &[(Bytes, Bytes)]) -> String {
+/// The milliseconds of a row's TTL, and its stamp.
+type RowTtl = Option<(u64, Option<u64>)>;
+
+/// The TTLs of the rows in the answer of a node.
+fn ttls_in(body: &[u8]) -> Result<Vec<RowTtl>, String> {
+    #[derive(Deserialize)]
+    struct Row {
+        ttl: Option<String>,
+        stamp: Option<u64>,
+    }
+    let mut ttls = Vec::new();
+    for Row { ttl, stamp } in decode::<Scanned<Row>>(body)?.rows {
+        let millis = ttl.map(|ttl| ttl.trim_end_matches("ms").parse()).transpose();
+        ttls.push(millis.map_err(|_| "the answer has an invalid TTL")?.map(|millis| (millis, stamp)));
+    }
+    Ok(ttls)
+}
+
+/// The rows as they are, unless one of them has a TTL or needs escapes. Then two lines around all of them say so to
+/// `ctl load`.
+fn rows_text(rows: &[(Bytes, Bytes)], ttls: &[RowTtl]) -> String {
     let plain: Option<String> = rows.iter().map(|(key, value)| plain_row(key, value)).collect();
     // `load` would ask whether such a first row is a title.
     let has_title = rows.first().is_some_and(|(_, value)| value.is_empty())
         && rows.get(1).is_none_or(|(_, value)| !value.is_empty());
-    plain.filter(|_| !has_title).unwrap_or_else(|| {
-        let lines = rows.iter().map(|(key, value)| format!("{}\t{}\n", out::escape(key), out::escape(value)));
-        format!("{FIRST_LINE}\n{}{END_OF_ESCAPES}\n", lines.collect::<String>())
-    })
+    if let Some(plain) = plain.filter(|_| !has_title && ttls.iter().all(Option::is_none)) {
+        return plain;
+    }
+    let mut text = format!("{FIRST_LINE}\n");
+    let mut ttl_lines = TtlLines::default();
+    for (place, (key, value)) in rows.iter().enumerate() {
+        if let Some(&Some((millis, stamp))) = ttls.get(place) {
+            text.push_str(&ttl_lines.before_row(millis, stamp));
+        }
+        text.extend([&out::escape(key), "\t", &out::escape(value), "\n"]);
+    }
+    text + END_OF_ESCAPES + "\n"
 }
 
 /// A key in each line. All have escapes, since no line could say which of them do.
@@ -396,7 +426,7 @@ mod tests {
             let rows = |page: &BTreeMap<Vec<u8>, Vec<u8>>| -> Vec<(Bytes, Bytes)> {
                 page.clone().into_iter().map(|(key, value)| (key.into(), value.into())).collect()
             };
-            let text: String = pages.iter().map(|page| rows_text(&rows(page))).collect();
+            let text: String = pages.iter().map(|page| rows_text(&rows(page), &[])).collect();
             prop_assert!(!text.contains(|letter: char| letter.is_control() && !"\t\n".contains(letter)));
             let (pairs, _) = RowsFile::default().parse(text.as_bytes()).unwrap();
             let read: BTreeMap<_, _> = pairs.into_iter().map(|(key, entry)| (key, entry.value)).collect();
@@ -405,9 +435,19 @@ mod tests {
     }
 
     #[test]
+    fn load_reads_back_each_ttl_with_its_own_stamp() {
+        let ttls =
+            [Some((5, Some(70))), None, Some((6, Some(70))), Some((7, None)), Some((8, Some(90))), Some((9, None))];
+        let rows = ["a", "b", "c", "d", "e", "f"].map(|key| (Bytes::from(key), Bytes::from("v")));
+        let text = rows_text(&rows[..5], &ttls[..5]) + &rows_text(&rows[5..], &ttls[5..]);
+        let (pairs, _) = RowsFile::default().parse(text.as_bytes()).unwrap();
+        assert_eq!(Vec::from_iter(pairs.values().map(|entry| Some((entry.millis?, entry.stamp)))), ttls);
+    }
+
+    #[test]
     fn ordinary_rows_have_no_escapes() {
-        assert_eq!(rows_text(&[("#a".into(), "C:\\new \"é\"".into())]), "#a\tC:\\new \"é\"\n");
-        assert!(rows_text(&[(vec![b'k'; KEY_BYTES_MAX + 1].into(), "v".into())]).starts_with(FIRST_LINE));
+        assert_eq!(rows_text(&[("#a".into(), "C:\\new \"é\"".into())], &[]), "#a\tC:\\new \"é\"\n");
+        assert!(rows_text(&[(vec![b'k'; KEY_BYTES_MAX + 1].into(), "v".into())], &[]).starts_with(FIRST_LINE));
     }
 
     #[test]

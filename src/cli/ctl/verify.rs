@@ -8,9 +8,12 @@ use std::{
 use super::{End, file, get_path};
 use crate::{
     api::keys::Read,
-    backup::{Pairs, Rescued, Tries},
+    backup::{Pairs, Rescued, TargetClock, Tries},
     cli::out::print_line,
-    client::http::{Answer, ask_one, host_of, reason},
+    client::{
+        http::{Answer, ask_one, host_of, reason},
+        tool::Tool,
+    },
     env::Env,
     http::kv,
 };
@@ -29,9 +32,17 @@ pub(super) async fn verify<E: Env>(
     if !Rescued::take(&mut pairs).is_empty() {
         eprintln!("matrixkv: the keyspaces of etcd's API are not compared, since a load changes their rows");
     }
+    let clock = match TargetClock::for_pairs(&Tool::new(env, nodes, give_up), &pairs).await {
+        Ok(clock) => clock,
+        Err(why) => return file::failed(&why),
+    };
     let mut all_equal = true;
     for node in nodes {
         let began = env.now();
+        let ended = pairs.extract_if(.., |_, entry| !clock.shorten(entry, began)).count();
+        if ended > 0 {
+            print_line!("{ended} keys are not compared, since their TTL has ended");
+        }
         let values = pairs.iter().map(|(key, entry)| (key.clone(), entry.value.clone())).collect();
         let differences = through(env, node, values, in_flight, give_up).await;
         let took = env.now().since(began);

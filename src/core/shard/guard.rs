@@ -169,7 +169,7 @@ impl<'a> ShardView<'a> {
         bytes_max: usize,
         take: impl FnMut(&Bytes, Guarded) -> bool,
     ) -> Result<Result<(Option<Bytes>, Bytes), NotOwned>, EngineError> {
-        if detail == ScanDetail::Values {
+        if detail.has_values() {
             let decode = |(key, stored): (_, Bytes)| Ok((key, Row::decode(&stored)?, stored.len()));
             let rows = |start: &[u8], end: &[u8]| {
                 Ok(self.view.scan_in(order, Table::Data, start, end)?.map(|row| row.and_then(decode)))

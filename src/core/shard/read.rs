@@ -13,7 +13,7 @@ use crate::{
     probe::probe,
     threshold::{Threshold, threshold},
     types::{KeyRange, Order},
-    wire::{Answer, LockOwner, RangeAnswer, ScanDetail, Seen, Span},
+    wire::{Answer, Found, LockOwner, RangeAnswer, ScanDetail, Seen, Span, TimedValue},
 };
 
 /// Rows among which a page that begins at an expired key looks for others, so that one entry removes many.
@@ -98,22 +98,32 @@ pub(crate) fn export(
 
 /// The first rows of `range` in `order`, within the `limits` of rows and bytes, and none beyond the shard's own end. The
 /// page ends before a key that is locked or expired, and waits only if the range [begins with](Order::begins_with) that
-/// key. If that key was locked during the scan, the page has only that key.
+/// key. If that key was locked during the scan, the page has only that key. `time` is that of the shard, for
+/// [`ScanDetail::Timed`].
 pub(crate) fn scan(
     shard: &ShardView,
     range: &KeyRange,
     order: Order,
     limits: (usize, usize),
     since: Since,
-    detail: ScanDetail,
+    (detail, time): (ScanDetail, u64),
     is_part: bool,
 ) -> Result<Result<Answer, Unread>, EngineError> {
     if detail == ScanDetail::Size {
         let size = shard.size(range, limits)?;
         return Ok(size.map(|(bytes, next)| Answer::Counted { keys: bytes, next }).map_err(|_| Unread::NotOwned));
     }
-    let page = current_page(shard, range, order, limits, since, detail, |content| content.value)?;
-    let revision = shard.owner_of(&range.start)?.map(|machine| machine.revision);
+    let machine = shard.owner_of(&range.start)?;
+    let shown = |content: Content| match machine {
+        Some(machine) if detail == ScanDetail::Timed => {
+            let time = time.max(machine.time());
+            let Found { value, millis_left, .. } = content.found(time, true);
+            TimedValue { value, millis_left, stamp: machine.stamp(time) }.into_row()
+        }
+        _ => content.value,
+    };
+    let page = current_page(shard, range, order, limits, since, detail, shown)?;
+    let revision = machine.map(|machine| machine.revision);
     Ok(page.map(|(page, lock)| {
         planted!(EndAtEmptyPage if page.rows.is_empty(), let page = {
             Page { next: page.next.filter(|next| *next != page.end), ..page }
@@ -123,11 +133,11 @@ pub(crate) fn scan(
             return Answer::Range(RangeAnswer::Next(end));
         }
         match detail {
-            ScanDetail::Values | ScanDetail::Keys if is_part => {
+            ScanDetail::Values | ScanDetail::Keys | ScanDetail::Timed if is_part => {
                 let revision = revision.filter(|_| lock != Some(MetLock::Passed));
                 Answer::Range(RangeAnswer::Part { rows, next, revision, ends_at_lock: lock.is_some() })
             }
-            ScanDetail::Values | ScanDetail::Keys => Answer::Rows { rows, next },
+            ScanDetail::Values | ScanDetail::Keys | ScanDetail::Timed => Answer::Rows { rows, next },
             ScanDetail::Count | ScanDetail::Size => Answer::Counted { keys: rows.len() as u64, next },
         }
     }))

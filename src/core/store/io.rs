@@ -305,6 +305,8 @@ pub struct DetachedScan {
     pub(super) view: View,
     /// The page must have no value that expires before this time of the shard.
     pub(super) overdue: u64,
+    /// The time of the shard from which the TTLs of the page count.
+    pub(super) time: u64,
 }
 
 impl fmt::Debug for DetachedScan {

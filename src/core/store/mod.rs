@@ -50,7 +50,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub use inspect::{
     Inspection, inspect,
     rehearse::{Rehearsed, rehearse},
-    rescue::{Rescued, rescue, rescue_with},
+    rescue::{Rescued, RescuedTtl, rescue, rescue_with},
 };
 pub use io::{
     Damaged, DetachedScan, Input, Overdue, Send, StatusChange, StoreConfig, StoreReady, StoreStats, StoreStatus,

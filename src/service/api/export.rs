@@ -23,6 +23,10 @@ pub struct Page {
     pub next: Option<Next>,
     /// For each row with a TTL its line, counted from 0, and the milliseconds that it has left.
     pub ttls: Option<Vec<(usize, u64)>>,
+    /// The Unix time in milliseconds from which the TTLs count. It is about a second after the page's moment, so that no
+    /// key ends early. It is missing if the shard never had a TTL, and before cluster version 18.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stamp: Option<u64>,
     /// The number of the cluster.
     pub cluster_id: Option<u64>,
     /// Empty.
@@ -37,6 +41,17 @@ pub struct Next {
     pub from: String,
     /// The view that all pages of the export come from. It is empty in a cut.
     pub view: String,
+}
+
+/// The wall clock of a cluster. A restore subtracts the time since the `stamp` of its rows from their TTLs.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case")]
+pub struct ClusterTime {
+    /// The highest Unix time in milliseconds that the clocks of a majority of the nodes have reached.
+    pub unix_ms: u64,
+    /// Empty.
+    pub error: String,
 }
 
 /// The users and settings of a cluster.
@@ -137,6 +152,12 @@ pub struct Revisions {
     pub stores: Vec<String>,
     /// All shards, ascending. Each ends where the next one begins.
     pub shards: Vec<ShardRevision>,
+    /// The id of each shard that has a stamp, and its time in milliseconds. The time of a shard counts its TTLs.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub times: Vec<(u64, u64)>,
+    /// The highest `stamp` of these shards, as the pages of `/export` have it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stamp: Option<u64>,
     /// Empty.
     pub error: String,
 }

@@ -9,6 +9,9 @@ use serde::{Deserialize, Serialize};
 
 use super::ErrorCode;
 
+/// With this header the rows of `/scan` have their TTLs. Before cluster version 18 it is ignored.
+pub const WANT_TTLS: (&str, &str) = ("want-ttls", "1");
+
 /// A key with its new value.
 #[derive(Clone, Debug, Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -116,6 +119,12 @@ pub struct Row {
     /// The value in base64, if it is not UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub value_base64: Option<String>,
+    /// With the header `Want-Ttls`: the rest of the key's TTL, such as `1500ms`, if it has one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ttl: Option<String>,
+    /// The Unix time in milliseconds from which that TTL counts, as in a page of `/export`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stamp: Option<u64>,
 }
 
 /// The keys to delete: a prefix, a range, or all.

@@ -13,7 +13,7 @@
 use std::fmt::Write as _;
 
 use super::{
-    pairs::{AGED, DELETED, TTL},
+    pairs::{AGED, DELETED, ttl_line},
     parts::Backup,
     rows::Rows,
 };
@@ -33,7 +33,7 @@ fn rows_of(page: &Page) -> impl Iterator<Item = (&str, Option<u64>)> {
 
 pub(super) fn add_row(text: &mut String, line: &str, millis: Option<u64>) {
     if let Some(millis) = millis {
-        writeln!(text, "{TTL}{millis}ms").expect("a string takes all text");
+        text.push_str(&ttl_line(millis));
     }
     text.push_str(line);
     text.push('\n');
@@ -146,6 +146,7 @@ mod tests {
                 end: escape(&end),
                 next,
                 ttls: Some(rows.iter().enumerate().filter_map(|(at, (_, entry))| Some((at, entry.millis?))).collect()),
+                stamp: None,
                 cluster_id: None,
                 error: String::new(),
             };
@@ -168,8 +169,11 @@ mod tests {
     }
 
     fn state() -> impl Strategy<Value = (Pairs, BTreeSet<Vec<u8>>)> {
-        let entry =
-            (0..2_usize, option::of(1..4_u64)).prop_map(|(bytes, millis)| Entry { value: vec![b'\r'; bytes], millis });
+        let entry = (0..2_usize, option::of(1..4_u64)).prop_map(|(bytes, millis)| Entry {
+            value: vec![b'\r'; bytes],
+            millis,
+            stamp: None,
+        });
         (collection::btree_map(key(), entry, 0..16), collection::btree_set(key(), 0..4))
     }
 

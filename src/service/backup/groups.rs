@@ -49,7 +49,7 @@ impl Group {
     /// Whether all keys are written. After `Ok(false)` none is, and each needs a write of its own: that gives the
     /// others no part in the refusal of one.
     pub async fn write<E: Env>(&self, tool: &Tool<E>) -> Result<bool, Failure> {
-        if self.0.len() == 1 {
+        if self.0.len() <= 1 {
             return Ok(false);
         }
         let body = self.transaction();

@@ -87,7 +87,15 @@ mod tests {
 
     fn page(next: Option<&[u8]>, end: &[u8]) -> Page {
         let next = next.map(|from| Next { from: escape(from), view: String::new() });
-        Page { rows: String::new(), end: escape(end), next, ttls: None, cluster_id: None, error: String::new() }
+        Page {
+            rows: String::new(),
+            end: escape(end),
+            next,
+            ttls: None,
+            stamp: None,
+            cluster_id: None,
+            error: String::new(),
+        }
     }
 
     #[test]

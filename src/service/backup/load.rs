@@ -15,6 +15,7 @@ use super::{
     groups::{self, Group},
     layout::Layout,
     pairs::{Entry, Pairs},
+    target_clock::TargetClock,
 };
 use crate::{
     client::{
@@ -25,6 +26,7 @@ use crate::{
     env::Env,
     http::kv,
     planted,
+    probe::probe,
 };
 
 /// How hard a load tries.
@@ -43,6 +45,10 @@ pub struct Sums {
     pub done: u64,
     /// Keys that were there already, where only missing ones are written.
     pub kept: u64,
+    /// Keys that were skipped, since their TTL has ended since the stamp of their file.
+    pub ended: u64,
+    /// Whether TTLs with a stamp were not shortened, since the cluster is too old to tell its time.
+    pub has_kept_ttls: bool,
     /// Tries that did not happen, and were repeated.
     pub tried_again: u64,
     /// Writes with an unknown outcome, which were repeated.
@@ -90,11 +96,20 @@ pub(super) async fn write_pairs<E: Env>(
     present: Present,
     layout: Option<&mut Layout>,
     in_flight: usize,
-    sums: Sums,
+    mut sums: Sums,
     on_key: impl Fn() + Clone + Send + 'static,
 ) -> Sums {
+    let clock = match TargetClock::for_pairs(tool, &pairs).await {
+        Ok(clock) => clock,
+        Err(why) => {
+            sums.has_given_up = true;
+            sums.refused.push(format!("{why}; --keep-ttls does without it"));
+            return sums;
+        }
+    };
+    sums.has_kept_ttls |= matches!(clock, TargetClock::Unsupported);
     let on_key = Mutex::new(on_key);
-    let progress = Arc::new(Progress { sums: Mutex::new(sums), singles: Mutex::default(), on_key });
+    let progress = Arc::new(Progress { clock, sums: Mutex::new(sums), singles: Mutex::default(), on_key });
     // A step of a transaction has no condition of its own.
     let singles = match layout.filter(|_| matches!(present, Present::Replace)) {
         Some(layout) => {
@@ -107,9 +122,13 @@ pub(super) async fn write_pairs<E: Env>(
         None => pairs.into_iter().collect(),
     };
     let (shared, progress_of_singles) = (tool.clone(), progress.clone());
-    let write_one = move |(key, entry): (Vec<u8>, Entry)| {
+    let write_one = move |(key, mut entry): (Vec<u8>, Entry)| {
         let (tool, progress) = (shared.clone(), progress_of_singles.clone());
-        async move { progress.count(&key, write(&tool, &key, &entry, present).await) }
+        async move {
+            if progress.shorten_ttl(tool.env(), &mut entry) {
+                progress.count(&key, write(&tool, &key, &entry, present).await);
+            }
+        }
     };
     for_each(tool.env(), singles, in_flight, write_one).await;
     let mut sums = std::mem::take(&mut *lock(&progress.sums));
@@ -122,6 +141,7 @@ pub(super) async fn write_pairs<E: Env>(
 
 /// The state that the workers of a load share.
 struct Progress<F> {
+    clock: TargetClock,
     sums: Mutex<Sums>,
     /// The pairs of groups that were refused.
     singles: Mutex<Vec<(Vec<u8>, Entry)>>,
@@ -129,6 +149,17 @@ struct Progress<F> {
 }
 
 impl<F: Fn()> Progress<F> {
+    /// To be called just before the write, since a load may take hours. False if the key has ended, and is counted.
+    fn shorten_ttl(&self, env: &impl Env, entry: &mut Entry) -> bool {
+        let is_alive = self.clock.shorten(entry, env.now());
+        if !is_alive {
+            probe!(Backups, "a restore skips a key whose TTL has ended");
+            lock(&self.sums).ended += 1;
+            lock(&self.on_key)();
+        }
+        is_alive
+    }
+
     fn count(&self, key: &[u8], outcome: Result<Answer, Failure>) {
         lock(&self.sums).count(key, outcome);
         lock(&self.on_key)();
@@ -165,7 +196,8 @@ async fn for_each<E: Env, T: Send + 'static, F: Future<Output = ()> + Send>(
     let _ = finished.recv().await;
 }
 
-async fn write_group<E: Env>(tool: Arc<Tool<E>>, group: Group, progress: Arc<Progress<impl Fn()>>) {
+async fn write_group<E: Env>(tool: Arc<Tool<E>>, mut group: Group, progress: Arc<Progress<impl Fn()>>) {
+    group.0.retain_mut(|(_, entry)| progress.shorten_ttl(tool.env(), entry));
     let outcome = match group.write(&tool).await {
         Ok(false) => return lock(&progress.singles).extend(group.0),
         Ok(true) => Ok(Answer { status: 200, tag: None, body: Default::default() }),

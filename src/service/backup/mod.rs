@@ -41,19 +41,21 @@ mod restore;
 mod restore_keyspaces;
 mod rows;
 mod storage;
+mod target_clock;
 mod undo;
 
 pub use copy::{Copied, Moments, Progress, back_up, back_up_since};
 pub use header::Header;
 pub use keyspaces::{Closed, Keyspace, Keyspaces};
 pub use load::{Sums, Tries, load};
-pub use pairs::{END_OF_ESCAPES, Entry, KEY_BYTES_MAX, PairReader, Pairs};
+pub use pairs::{END_OF_ESCAPES, Entry, KEY_BYTES_MAX, PairReader, Pairs, TtlLines};
 pub use parts::{Backup, INCREMENT, LOCK, Link, is_file_of_backup, is_made_by_backup};
 pub use reader::Pace;
 pub use rescued::Rescued;
 pub use restore::{RestoreOptions, Restored, locks_out, restore};
 pub use restore_keyspaces::restore_keyspaces;
 pub use storage::{NewFile, Place, Storage};
+pub use target_clock::TargetClock;
 pub use undo::{Preview, Selection};
 
 /// Bytes of a path that fits into the smallest `limits.header-bytes-max`. A longer key goes into the body of a `POST`,

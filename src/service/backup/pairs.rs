@@ -14,6 +14,37 @@ pub const END_OF_ESCAPES: &str = "# end of escaped rows";
 /// A comment that begins with this has the TTL of the key in the next line.
 pub(super) const TTL: &str = "# ttl ";
 
+/// A comment that begins with this has the [stamp](Entry::stamp) of the rows that follow, or [`NO_STAMP`].
+pub(super) const STAMP: &str = "# stamp ";
+const NO_STAMP: &str = "none";
+
+/// The comment before a row with a TTL, with its line end.
+pub(super) fn ttl_line(millis: u64) -> String {
+    format!("{TTL}{millis}ms\n")
+}
+
+/// The comment before rows with this [stamp](Entry::stamp), with its line end.
+pub(super) fn stamp_line(stamp: Option<u64>) -> String {
+    match stamp {
+        Some(stamp) => format!("{STAMP}{stamp}\n"),
+        None => format!("{STAMP}{NO_STAMP}\n"),
+    }
+}
+
+/// Writes the comments for the TTLs of escaped rows that come from several shards, each with its own stamp.
+#[derive(Default)]
+pub struct TtlLines {
+    last_stamp: Option<u64>,
+}
+
+impl TtlLines {
+    /// The lines before a row with so many milliseconds left.
+    pub fn before_row(&mut self, millis: u64, stamp: Option<u64>) -> String {
+        let is_new = std::mem::replace(&mut self.last_stamp, stamp) != stamp;
+        if is_new { stamp_line(stamp) + &ttl_line(millis) } else { ttl_line(millis) }
+    }
+}
+
 /// A comment of an increment that begins with this has a key that is gone.
 pub(super) const DELETED: &str = "# deleted ";
 
@@ -42,9 +73,17 @@ pub struct Entry {
     pub value: Vec<u8>,
     /// The milliseconds of the key's TTL, if it has one.
     pub millis: Option<u64>,
+    /// The Unix time in milliseconds from which `millis` count. It is a little after the moment at which they were read,
+    /// so that no key ends early. Without a stamp the key keeps all of `millis`.
+    pub stamp: Option<u64>,
 }
 
 impl Entry {
+    /// A value without a TTL.
+    pub fn permanent(value: Vec<u8>) -> Entry {
+        Entry { value, millis: None, stamp: None }
+    }
+
     /// Its TTL as a duration of the HTTP API. A node cannot parse the longest ones as milliseconds alone.
     pub(super) fn ttl(&self) -> Option<String> {
         self.millis.map(|millis| format!("{}s{}ms", millis / 1000, millis % 1000))
@@ -63,6 +102,8 @@ pub struct PairReader {
     pub is_escaped: bool,
     /// The TTL of the next key.
     millis: Option<u64>,
+    /// The last stamp since the last header.
+    stamp: Option<u64>,
 }
 
 impl PairReader {
@@ -85,6 +126,15 @@ impl PairReader {
             let ttl = line.strip_prefix(TTL).map(|ttl| number(ttl.trim_end()).ok_or("a ttl such as 5000ms is valid"));
             self.millis = ttl.transpose()?;
             self.is_escaped = line.trim_end() != END_OF_ESCAPES;
+            match line.strip_prefix(STAMP).map(str::trim_end) {
+                Some(NO_STAMP) => self.stamp = None,
+                Some(digits) => {
+                    self.stamp = Some(digits.parse().map_err(|_| "a stamp is a Unix time in milliseconds")?)
+                }
+                // Files may have been joined, and the next one may have no stamp.
+                None if Self::is_header(line) => self.stamp = None,
+                None => {}
+            }
             return Ok(None);
         }
         // A key may consist of spaces.
@@ -107,6 +157,7 @@ impl PairReader {
         if key.is_empty() || key.len() > KEY_BYTES_MAX && !self.is_escaped {
             return Err(format!("a key of {} bytes; 1 to {KEY_BYTES_MAX} are valid", key.len()));
         }
-        Ok((key, Entry { value, millis: self.millis.take() }))
+        let millis = self.millis.take();
+        Ok((key, Entry { value, millis, stamp: millis.and(self.stamp) }))
     }
 }

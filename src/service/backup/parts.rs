@@ -1,6 +1,6 @@
 //! The files of a backup. Each has the rows of one shard, as [`crate::http::rows`] writes them. Its first line names
-//! the range of its keys; its last line has the number of rows and a checksum. Comments name the cluster, the cut
-//! and the TTLs. The last file has the users and settings too, so no copy of the keys can lose them unnoticed.
+//! the range of its keys; its last line has the number of rows and a checksum. Comments name the cluster, the cut,
+//! the TTLs and their stamp. The last file has the users and settings too, so no copy of the keys can lose them unnoticed.
 //!
 //! A file gets its name when it is complete, and begins where the one before it ends. So the files of a folder are
 //! always the beginning of a backup, and all of it if the last one ends at the end of all keys.
@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     ahead::SHARDS_AT_ONCE,
     outline::Outline,
+    pairs::{STAMP, stamp_line},
     storage::{NewFile, Place, Storage},
 };
 use crate::{
@@ -104,6 +105,8 @@ pub struct Backup {
     pub(super) cluster: Option<u64>,
     /// The cut, if all files are of one.
     pub(super) cut: Option<String>,
+    /// The highest [stamp](super::Entry::stamp) of its files.
+    pub(super) stamp: Option<u64>,
     pub(super) metadata: Option<Metadata>,
     /// Whether the cluster has users that the backup lacks.
     pub(super) lacks_users: bool,
@@ -161,6 +164,7 @@ impl Backup {
             bytes: 0,
             cluster: None,
             cut: None,
+            stamp: None,
             metadata: None,
             lacks_users: false,
             lacks_ttls: false,
@@ -255,6 +259,11 @@ impl Backup {
     /// The cut that all files show.
     pub fn cut(&self) -> Option<CutId> {
         self.cut.as_ref()?.parse().ok()
+    }
+
+    /// Makes a restore give each key the TTL that it had left in the backup, however old that is.
+    pub fn keep_ttls(&mut self) {
+        self.stamp = None;
     }
 
     /// Whether all files show one moment.
@@ -365,6 +374,7 @@ impl Backup {
         self.lacks_etcd_rows = after(WITHOUT_ETCD).is_some();
         self.etcd_rows += after(ETCD_ROWS).map_or(Ok(0), str::parse).ok()?;
         self.add_cut(after(CUT));
+        self.stamp = self.stamp.max(after(STAMP).map(str::parse).transpose().ok()?);
         self.rows += after(KEYS).map_or(Ok(file.rows), str::parse).ok()?;
         self.starts.push(std::mem::replace(&mut self.end, end.to_owned()));
         self.sizes.push(file.bytes);
@@ -406,6 +416,7 @@ pub(super) struct Writer {
     lacks_ttls: bool,
     cluster: u64,
     cut: Option<String>,
+    stamp: Option<u64>,
     /// The escaped first key of its range.
     start: String,
     /// The escaped end of its keys.
@@ -435,6 +446,7 @@ impl Writer {
             lacks_ttls: false,
             cluster,
             cut: cut.map(String::from),
+            stamp: None,
             start: backup.end.clone(),
             end: end.into(),
         };
@@ -454,6 +466,13 @@ impl Writer {
         self.file.append(text.as_bytes())?;
         self.length += text.len() as u64;
         Ok(())
+    }
+
+    /// Writes the stamp of the shard. It comes before the rows, so that `ctl load` can read the file alone.
+    pub fn add_stamp(&mut self, stamp: u64) -> io::Result<()> {
+        assert!(self.keys == 0 && self.stamp.is_none(), "a stamp follows rows or another stamp");
+        self.stamp = Some(stamp);
+        self.write(&stamp_line(self.stamp))
     }
 
     /// Adds the lines for a page with so many `keys`.
@@ -504,6 +523,7 @@ impl Writer {
         let path = backup.next_path(backup.extension());
         self.file.finish(&path)?;
         backup.add_cut(self.cut.as_deref());
+        backup.stamp = backup.stamp.max(self.stamp);
         backup.files.push(path);
         backup.rows += self.keys;
         backup.etcd_rows += self.etcd_rows;

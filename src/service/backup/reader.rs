@@ -143,6 +143,10 @@ impl<'a, E: Env> Reader<'a, E> {
         if let Some(changes) = &mut changes {
             changes.begin_file(from).map_err(Trouble::Lost)?;
         }
+        // All pages of a shard show one moment, and so have the same stamp.
+        if let Some(stamp) = page.stamp {
+            writer.add_stamp(stamp).map_err(Trouble::Disk)?;
+        }
         let mut dead = None;
         loop {
             if self.cut.is_some() {

@@ -38,7 +38,8 @@ pub(super) enum Value<'a> {
 }
 
 impl Put<'_> {
-    pub fn into_entry(self) -> Result<Entry, String> {
+    /// `stamp` is that of the whole backup.
+    pub fn into_entry(self, stamp: Option<u64>) -> Result<Entry, String> {
         let value = match self.value {
             Value::Short(value) => value,
             Value::Long { storage, path, offset, bytes } => {
@@ -47,7 +48,7 @@ impl Put<'_> {
                 text.and_then(unescape).ok_or_else(|| damaged(path))?
             }
         };
-        Ok(Entry { value, millis: self.millis })
+        Ok(Entry { value, millis: self.millis, stamp: self.millis.and(stamp) })
     }
 }
 
@@ -97,7 +98,7 @@ impl<'a> Records<'a> {
         }
         let Some((key, text)) = self.reader.row(line).ok()? else { return Some(None) };
         let is_long = text.len() > self.lines.piece_bytes;
-        let (key, Entry { value, millis }) = self.reader.entry(key, if is_long { "" } else { text }).ok()?;
+        let (key, Entry { value, millis, .. }) = self.reader.entry(key, if is_long { "" } else { text }).ok()?;
         let value = if is_long {
             let Lines { storage, path, .. } = self.lines;
             Value::Long { storage, path, offset: offset + (line.len() - text.len()) as u64, bytes: text.len() }
@@ -125,7 +126,7 @@ mod tests {
         disk.create(path).unwrap().write_at(0, text.as_bytes()).unwrap();
         let (mut records, mut entries) = (Records::new(&disk, path, PIECE_BYTES), Vec::new());
         while let Some((_, Record::Put(put))) = records.next()? {
-            entries.push(put.into_entry()?);
+            entries.push(put.into_entry(None)?);
         }
         Ok(entries)
     }
@@ -135,7 +136,7 @@ mod tests {
         for bytes in 0..3 * PIECE_BYTES {
             let value = [vec![b'v'; bytes], "é\n".into()].concat();
             let text = format!("# ttl 5ms\na\t{0}\nb\t{0}\n# end", escape(&value));
-            let expected = [Some(5), None].map(|millis| Entry { value: value.clone(), millis });
+            let expected = [Some(5), None].map(|millis| Entry { value: value.clone(), millis, stamp: None });
             assert_eq!(entries(&text).unwrap(), expected);
         }
     }

@@ -113,7 +113,7 @@ mod tests {
     #[test]
     fn the_mark_stands_behind_a_gap_in_the_log_and_a_lost_head_is_made_anew() {
         let rows = Rows::of("");
-        let row = |key: bytes::Bytes, value: Vec<u8>| (key.to_vec(), Entry { value, millis: None });
+        let row = |key: bytes::Bytes, value: Vec<u8>| (key.to_vec(), Entry::permanent(value));
         let log = |after, last| row(rows.log(last), LogRow { after, last, ..LogRow::default() }.encode_to_vec());
         let head = |revision, applied| row(rows.head(), Head { revision, applied, ..Head::default() }.encode_to_vec());
         let fitted = |pairs: Vec<(Vec<u8>, Entry)>| {

@@ -39,6 +39,8 @@ struct Level<'a> {
 pub(super) struct Rows<'a> {
     /// The full backup first.
     levels: Vec<Level<'a>>,
+    /// The stamp of the last backup. The TTLs of all levels are aged up to its moment.
+    stamp: Option<u64>,
     /// The keys before this one are skipped.
     from: Vec<u8>,
     /// A row that was read, and not taken.
@@ -63,7 +65,8 @@ impl<'a> Rows<'a> {
                 cleared: None,
             }
         };
-        Rows { levels: backup.earlier.iter().chain([backup]).map(level).collect(), from: from.into(), ahead: None }
+        let levels = backup.earlier.iter().chain([backup]).map(level).collect();
+        Rows { levels, stamp: backup.stamp, from: from.into(), ahead: None }
     }
 
     /// Takes the next row, if its key `is_wanted`.
@@ -101,7 +104,7 @@ impl<'a> Rows<'a> {
                 put = level.apply(&key, put)?;
             }
             if let Some(put) = put.filter(|_| key >= self.from) {
-                return Ok(Some((key, put.into_entry()?)));
+                return Ok(Some((key, put.into_entry(self.stamp)?)));
             }
         }
     }
@@ -143,7 +146,7 @@ impl<'a> Level<'a> {
         if self.cleared.as_ref().is_some_and(|range| range.contains(key)) {
             return Ok(None);
         }
-        // The key is still there, even if the clock of a continuous backup says that its time is over.
+        // The key was still there at the moment of this level, even if it was overdue.
         let aged = |millis: u64| millis.saturating_sub_signed(self.aged).max(1);
         Ok(earlier.map(|put| Put { millis: put.millis.map(aged), ..put }))
     }

@@ -12,6 +12,7 @@ use super::{
     pairs::Pairs,
     parts::Backup,
     rows::Rows,
+    target_clock::TargetClock,
 };
 use crate::{
     api::{cluster::Prophet, users::Users},
@@ -42,6 +43,8 @@ pub struct Preview {
     pub different: u64,
     /// Keys that have the value of the backup.
     pub equal: u64,
+    /// Keys that a restore would skip, since their TTL has ended.
+    pub ended: u64,
 }
 
 impl Selection {
@@ -127,7 +130,12 @@ impl Selection {
         let tool = Tool::new(env, nodes, tries.give_up);
         tool.reach().await.map_err(|error| error.to_string())?;
         let (preview, mut rows) = (Mutex::new(Preview::default()), Rows::new(backup, &self.range.start));
-        while let Some(pairs) = self.batch(backup, &mut rows)? {
+        while let Some(mut pairs) = self.batch(backup, &mut rows)? {
+            let clock = TargetClock::for_pairs(&tool, &pairs).await?;
+            for _ended in pairs.extract_if(.., |_, entry| !clock.shorten(entry, env.now())) {
+                preview.lock().expect("no holder panics").ended += 1;
+                on_key();
+            }
             let (workers, work) = (tries.in_flight.min(pairs.len()), Mutex::new(pairs.into_iter()));
             let take = || work.lock().expect("no holder panics").next();
             let worker = async |_| {

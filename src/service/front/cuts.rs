@@ -5,11 +5,12 @@ use futures_util::future::BoxFuture;
 
 use super::{Front, subject::Subject};
 use crate::{
+    coordinator::wall_clock::earliest_of_cluster,
     env::Env,
     error::{Cause, Error},
     router::{Origin, PageRequest, Scanned, join_pages},
     types::{ClusterVersion, Incarnation, KeyRange, Order, Role, StoreId},
-    wire::{CutId, CutPage, CutRow, Exported, HeldView, ScanDetail, encoded_bytes},
+    wire::{CutId, CutPage, CutRow, Exported, HeldView, ScanDetail, TimedValue, encoded_bytes},
 };
 
 /// The pages of a cut need no view of their own.
@@ -26,6 +27,13 @@ impl<E: Env> Front<E> {
             self.wait_for_keyspaces().await?;
         }
         self.measured("cut", self.cuts.begin(&KeyRange::default(), self.caller.name(), may_back_up)).await
+    }
+
+    /// The time by which a load shortens the TTLs of a file, see [`earliest_of_cluster`].
+    pub async fn cluster_time(&self) -> Result<u64, Error> {
+        self.caller.demand(Role::Client)?;
+        let unknown = || Error::new(Cause::Unavailable, "most nodes do not tell their wall clocks");
+        earliest_of_cluster(&self.router).await.ok_or_else(unknown)
     }
 
     /// Ends a cut, so that the stores free its views. Only an administrator ends the cut of another user.
@@ -87,9 +95,13 @@ impl<E: Env> Front<E> {
         cut: CutId,
         PageRequest { range, order, rows_max, bytes_max, detail }: PageRequest,
     ) -> Result<(Vec<(Bytes, Bytes)>, Option<Bytes>), Error> {
-        let CutPage { rows, next, .. } = self.cuts.page_with(cut, detail, range, order, rows_max, bytes_max).await?;
-        let shown = |value| if detail == ScanDetail::Values { value } else { Bytes::new() };
-        Ok((rows.into_iter().filter_map(|row| Some((row.key, shown(row.content?.0)))).collect(), next))
+        let page = self.cuts.page_with(cut, detail, range, order, rows_max, bytes_max).await?;
+        let shown = |(value, millis_left)| match detail {
+            ScanDetail::Values => value,
+            ScanDetail::Timed => TimedValue { value, millis_left, stamp: page.stamp }.into_row(),
+            _ => Bytes::new(),
+        };
+        Ok((page.rows.into_iter().filter_map(|row| Some((row.key, shown(row.content?)))).collect(), page.next))
     }
 
     /// The first page of a scan whose pages all show one moment. It makes a cut only if one shard cannot answer at once,
@@ -164,7 +176,7 @@ impl<E: Env> Front<E> {
 
     /// The page that `reading` gives, as an export. It may have rows of the etcd layer.
     pub(super) async fn export_of(&self, reading: BoxFuture<'_, Result<CutPage, Error>>) -> Result<Exported, Error> {
-        let CutPage { rows: found, next, end } =
+        let CutPage { rows: found, next, end, stamp } =
             self.measured_on("export", Subject::default(), encoded_bytes, reading).await?;
         let (mut rows, mut ttls) = (Vec::new(), Vec::new());
         for CutRow { key, content, .. } in found {
@@ -172,6 +184,6 @@ impl<E: Env> Front<E> {
             ttls.extend(millis_left.map(|millis| (rows.len(), millis)));
             rows.push((key, value));
         }
-        Ok(Exported { rows, end, next: next.map(|next| (next, NO_VIEW)), ttls: Some(ttls) })
+        Ok(Exported { rows, end, next: next.map(|next| (next, NO_VIEW)), ttls: Some(ttls), stamp })
     }
 }

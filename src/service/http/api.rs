@@ -171,6 +171,7 @@ fn other_paths<E: Env>(front: Front<E>) -> App {
         "/export/revisions": POST export_changes::revisions::<E>;
         "/export/changes": POST export_changes::changes::<E>;
         "/export/rows": POST export_changes::rows::<E>;
+        "/time": GET export::time::<E>;
         "/backups": POST export::note_backup::<E>;
         "/import": POST kv::import::<E>;
         "/split": POST operate::split::<E>;

@@ -115,7 +115,7 @@ fn need(method: &Method, path: &str) -> Option<Need> {
         // Load balancers have no token, and any client asks whether the cluster has sessions.
         "/health" | "/ready" | "/version" => return None,
         "/set" | "/get" | "/delete" | "/scan" | "/import" | "/txn" | "/cuts" => Role::Client,
-        "/watch" | "/delete-range" | "/batch" => Role::Client,
+        "/watch" | "/delete-range" | "/batch" | "/time" => Role::Client,
         path if path.starts_with(KEY_PATH) => Role::Client,
         "/export" | "/export/metadata" | "/backups" => return Some(Need::Backups),
         "/export/revisions" | "/export/changes" | "/export/rows" => return Some(Need::Backups),

@@ -12,6 +12,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::{
     answers::{done, json, plain_error, refused},
+    authorized::Authorized,
     bodies::{read_body, read_json},
     error::ApiError,
     escaped::{Escaped, Form},
@@ -20,7 +21,7 @@ use super::{
 };
 use crate::{
     api::{
-        export::{BackupCommand, EscapedRange, ExportedMetadata},
+        export::{BackupCommand, ClusterTime, EscapedRange, ExportedMetadata},
         users,
     },
     budget::Full,
@@ -75,13 +76,21 @@ pub fn cut_parameter(cut: &str) -> String {
 }
 
 impl From<Exported> for Page {
-    fn from(Exported { rows, end, next, .. }: Exported) -> Page {
+    fn from(Exported { rows, end, next, stamp, .. }: Exported) -> Page {
         let lines = rows.iter().map(|(key, value)| format!("{}\t{}\n", escape(key), escape(value)));
         let next = next.map(|(from, HeldView { store, incarnation, number })| Next {
             from: escape(&from),
             view: format!("{}.{}.{number}", store.0, incarnation.0),
         });
-        Page { rows: lines.collect(), end: escape(&end), next, ttls: None, cluster_id: None, error: String::new() }
+        Page {
+            rows: lines.collect(),
+            end: escape(&end),
+            next,
+            ttls: None,
+            stamp,
+            cluster_id: None,
+            error: String::new(),
+        }
     }
 }
 
@@ -153,6 +162,14 @@ pub(super) async fn metadata<E: Env>(front: Exporter<E>) -> Result<Response, Api
     };
     // This answer has its fields in the order of the alphabet.
     Ok(json(StatusCode::OK, &serde_json::json!(ExportedMetadata { metadata, error: String::new() })))
+}
+
+/// `GET /time`.
+pub(super) async fn time<E: Env>(Authorized(front): Authorized<E>) -> Result<Response, ApiError> {
+    if front.lacks(ClusterVersion::SAFE_DEFAULTS) {
+        return Err(ApiError::needs_version("some nodes run a build without /time, or hold the upgrade open"));
+    }
+    Ok(json(StatusCode::OK, &ClusterTime { unix_ms: front.cluster_time().await?, error: String::new() }))
 }
 
 /// `POST /backups`.

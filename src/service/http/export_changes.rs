@@ -46,8 +46,13 @@ pub(super) async fn revisions<E: Env>(front: Exporter<E>, body: Body) -> Result<
         revision: piece.revision,
         locked: escape_all(&piece.locked),
     });
+    let times = found.times.iter().map(|piece| (piece.shard.0, piece.time)).collect();
+    let stamp = found.times.iter().map(|piece| piece.stamp).max();
     let cluster_id = front.cluster().0;
-    Ok(json(StatusCode::OK, &Revisions { cluster_id, stores, shards: shards.collect(), error: String::new() }))
+    Ok(json(
+        StatusCode::OK,
+        &Revisions { cluster_id, stores, shards: shards.collect(), times, stamp, error: String::new() },
+    ))
 }
 
 /// `POST /export/changes`.

@@ -1,7 +1,7 @@
 //! `GET /scan`: a page of rows, of keys alone, or their count; forwards or backwards.
 
 use axum::{
-    http::{StatusCode, Uri},
+    http::{HeaderMap, StatusCode, Uri},
     response::Response,
 };
 use base64::{Engine as _, prelude::BASE64_STANDARD};
@@ -16,14 +16,14 @@ use super::{
     request::keys::field_bytes,
 };
 use crate::{
-    api::keys::Scanned,
-    budget::Full,
+    api::keys::{Scanned, WANT_TTLS},
     config::Limits,
     env::Env,
+    error::Error,
     front::Front,
     threshold::{Threshold, threshold},
-    types::{KeyRange, Order},
-    wire::{CutId, ScanDetail},
+    types::{ClusterVersion, KeyRange, Order},
+    wire::{CutId, ScanDetail, TimedValue, decode},
 };
 
 /// Rows in a page of a scan by default.
@@ -48,7 +48,7 @@ fn page<E: Env>(
     cut: Option<CutId>,
     detail: ScanDetail,
     order: Order,
-) -> Result<Response, Full> {
+) -> Result<Response, Error> {
     const START: &str = r#"{"rows":["#;
     let mut json = Escaped::new(front);
     json.expect(rows.iter().map(|(key, value)| r#",{"key":"","value":""}"#.len() + key.len() + value.len()).sum());
@@ -57,6 +57,8 @@ fn page<E: Env>(
         json.field(if place == 0 { r#"{"key""# } else { r#",{"key""# }, Form::Text, key)?;
         if detail == ScanDetail::Values {
             json.value(value)?;
+        } else if detail == ScanDetail::Timed {
+            write_timed(&mut json, value)?;
         }
         json.exact_field(r#","key-base64""#, key)?;
         json.raw("}");
@@ -64,7 +66,19 @@ fn page<E: Env>(
     // Behind the last key of a descending page lie the rows that it has shown.
     let last = rows.last().filter(|_| order == Order::Ascending).map(|(key, _)| &key[..]);
     json.rest_of(START, &without_rows(next, last, cut));
-    json.finish()
+    Ok(json.finish()?)
+}
+
+fn write_timed(json: &mut Escaped<'_>, row: &Bytes) -> Result<(), Error> {
+    let TimedValue { value, millis_left, stamp } = decode(row).map_err(|_| Error::unexpected_reply("a scan"))?;
+    json.value(&value)?;
+    if let Some(millis) = millis_left {
+        json.formatted(format_args!(r#","ttl":"{millis}ms""#));
+    }
+    if let Some(stamp) = stamp {
+        json.formatted(format_args!(r#","stamp":{stamp}"#));
+    }
+    Ok(())
 }
 
 /// The fields of a page that say where the scan goes on, after the `last` key of that page.
@@ -97,11 +111,13 @@ enum Moment {
 }
 
 /// `GET /scan?prefix=&start=&end=&limit=&reverse=&consistent=&cut=&keys-only=&count-only=`; keys also in base64.
-pub(super) async fn scan<E: Env>(Authorized(front): Authorized<E>, uri: Uri) -> Response {
+pub(super) async fn scan<E: Env>(Authorized(front): Authorized<E>, uri: Uri, headers: HeaderMap) -> Response {
     let Scan { range, order, rows_max, moment, detail } = match parameters(&uri, &front.limits) {
         Ok(asked) => asked,
         Err(error) => return plain_error(&error),
     };
+    let is_timed = headers.contains_key(WANT_TTLS.0) && !front.lacks(ClusterVersion::SAFE_DEFAULTS);
+    let detail = if is_timed && detail == ScanDetail::Values { ScanDetail::Timed } else { detail };
     let bytes_max = SCAN_BYTES_MAX.get();
     // A cut counts nothing itself, so its keys wait in memory even for a count.
     let cut_detail = if detail == ScanDetail::Count { ScanDetail::Keys } else { detail };
@@ -120,8 +136,9 @@ pub(super) async fn scan<E: Env>(Authorized(front): Authorized<E>, uri: Uri) -> 
         Ok((found, cut)) if detail == ScanDetail::Count => {
             json(StatusCode::OK, &Scanned { count: Some(found.count), ..without_rows(found.next, None, cut) })
         }
-        Ok((found, cut)) => page(&front, &found.rows, found.next, cut, detail, order)
-            .unwrap_or_else(|full| plain_error(&ApiError::of("", full))),
+        Ok((found, cut)) => {
+            page(&front, &found.rows, found.next, cut, detail, order).unwrap_or_else(|error| plain_error(&error.into()))
+        }
         Err(failure) => refused(&failure),
     }
 }

@@ -155,7 +155,7 @@ fn a_rescue_goes_on_behind_damaged_pages_and_names_the_gaps() {
     };
     let rescued = rescue_with(open, |found| match found {
         Rescued::Gap(start, end) => gaps.push(start..end),
-        Rescued::Row(key, _) | Rescued::Doubtful(key, _) => keys.push(key),
+        Rescued::Row(key, ..) | Rescued::Doubtful(key, _) => keys.push(key),
         other => panic!("{other:?}"),
     });
     rescued.unwrap();

@@ -32,7 +32,11 @@ impl Cuts {
         let (store, cut, step) = self.steps[ticket as usize].clone();
         match (step, reply, self.pauses.get(&(store, cut))) {
             (_, CutReply::Paused, _) => drop(self.pauses.insert((store, cut), (now, None))),
-            (CutStep::Page { range, .. }, CutReply::Page(page), Some((paused, Some(resumed)))) => {
+            (
+                CutStep::Page { range, .. },
+                CutReply::Page(page) | CutReply::StampedPage(page, _),
+                Some((paused, Some(resumed))),
+            ) => {
                 let (at, until) = (*paused, *resumed);
                 self.scans.extend(scans(range.start, page).into_iter().map(|(op, answer)| Request {
                     store,

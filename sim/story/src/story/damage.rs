@@ -105,7 +105,7 @@ impl Cluster {
         }
         let view = self.node(id).disk.view();
         let write_row = |row| match row {
-            Rescued::Row(key, value) => {
+            Rescued::Row(key, value, _) => {
                 self.write_line(|| format!("  {id} has {}={}", key.escape_ascii(), value.escape_ascii()));
             }
             other => panic!("{other:?}"),

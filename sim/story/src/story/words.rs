@@ -167,7 +167,7 @@ fn cut(reply: &CutReply) -> String {
     match reply {
         CutReply::Pieces(ranges) if ranges.is_empty() => "has no pieces".into(),
         CutReply::Pieces(ranges) => format!("has the pieces {}", show::list(ranges.iter().map(show::range))),
-        CutReply::Page(page) => {
+        CutReply::Page(page) | CutReply::StampedPage(page, _) => {
             let row = |CutRow { key, content, writer }: &CutRow| {
                 let value = content.as_ref().map_or("nothing".into(), |(value, _)| show::bytes(value));
                 format!("{}={value}{}", key.escape_ascii(), if writer.is_some() { " (held)" } else { "" })

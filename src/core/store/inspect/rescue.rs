@@ -1,6 +1,6 @@
 //! Reads the users' rows of a stopped store.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 
@@ -16,11 +16,20 @@ use crate::{
     wire::{Change, Edit, Settlements, Step, TxnOp, Write, decode},
 };
 
+/// The TTL of a rescued row.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RescuedTtl {
+    /// The milliseconds that were left at the last time that its replica has applied.
+    pub millis: u64,
+    /// The Unix time in milliseconds from which they count. Each replica has its own, since one may lag far behind.
+    pub stamp: Option<u64>,
+}
+
 /// A row of a stopped store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Rescued {
     /// A row of a replica.
-    Row(Vec<u8>, Bytes),
+    Row(Vec<u8>, Bytes, Option<RescuedTtl>),
     /// A row that a snapshot was replacing, or whose replica was destroyed or cannot be read. The key may have been
     /// changed or deleted since.
     Doubtful(Vec<u8>, Bytes),
@@ -46,10 +55,17 @@ pub fn rescue_with(
 ) -> Result<(), EngineError> {
     let view = &open()?;
     let owners = owners(view, &mut Inspection::default())?;
-    let (mut committed, mut deleting) = (Vec::new(), Vec::new());
+    let mut committed = Vec::new();
+    let mut deleting = Vec::new();
+    // The time and the stamp of each replica.
+    let mut times = BTreeMap::new();
     for row in view.scan(Table::Group, &[], &[])? {
         let machine = decode::<GroupRow>(&row?.1).and_then(|group| KvMachine::decode(&group.machine));
-        deleting.extend(machine.ok().filter(KvMachine::has_deleted_ranges));
+        let Ok(machine) = machine else { continue };
+        times.insert(machine.shard().id, (machine.time(), machine.stamp(machine.time())));
+        if machine.has_deleted_ranges() {
+            deleting.push(machine);
+        }
     }
     let mut left = owners.iter().peekable();
     let view = &read_around_damage(view.clone(), &mut open, |found| {
@@ -66,10 +82,14 @@ pub fn rescue_with(
         }
         let Row { content, lock, .. } = row;
         committed.extend(lock.and_then(|lock| lock.effects).into_iter().flat_map(writes_of));
-        let Some(Content { value, .. }) = content else { return };
+        let Some(Content { value, expiry, .. }) = content else { return };
         while left.next_if(|(range, _)| !range.end.is_empty() && range.end <= key).is_some() {}
         match left.peek().filter(|(range, _)| range.contains(&key)) {
-            Some((_, Owner::Replica(..))) => take(Rescued::Row(key, value)),
+            Some((_, Owner::Replica(shard, _))) => {
+                let (time, stamp) = times[shard];
+                let ttl = expiry.map(|expiry| RescuedTtl { millis: expiry.saturating_sub(time).max(1), stamp });
+                take(Rescued::Row(key, value, ttl))
+            }
             Some((_, Owner::Garbage | Owner::Remnant | Owner::Installing)) | None => {
                 take(Rescued::Doubtful(key, value))
             }

@@ -8,7 +8,7 @@ use crate::{
     shard::{Command, needs_old_value},
     store::budget::SLICE_ROWS,
     types::{KeyRange, Order},
-    wire::{Op, RangeOp, ScanDetail, TxnOp, decode},
+    wire::{Op, RangeOp, TxnOp, decode},
 };
 
 /// Keys whose rows one job reads for entries at most, and the rest of their last entry.
@@ -30,7 +30,7 @@ pub fn request(rows: &Prefetcher, op: &Op, page_bytes: usize) -> Result<(), Engi
         Op::Read(read) => rows.keys(Table::Data, &[(&read.key, Depth::Value)]),
         Op::Txn(op) => rows.keys(Table::Data, &Vec::from_iter(op.keys().map(|key| (&key[..], Depth::Value)))),
         Op::Scan { range, rows_max, bytes_max, detail, .. } => {
-            page(range, *rows_max, *bytes_max, if *detail == ScanDetail::Values { Depth::Value } else { Depth::Head })
+            page(range, *rows_max, *bytes_max, if detail.has_values() { Depth::Value } else { Depth::Head })
         }
         Op::Export { from, bytes_max, .. } => {
             page(&KeyRange { start: from.to_vec(), end: Vec::new() }, u32::MAX, *bytes_max, Depth::Value)
@@ -49,7 +49,7 @@ pub fn request(rows: &Prefetcher, op: &Op, page_bytes: usize) -> Result<(), Engi
 pub fn rest_of_request(rows: &Prefetcher, op: &Op, miss: &Miss, page_bytes: usize) -> Result<(), EngineError> {
     let depth = match op {
         Op::Read(_) | Op::Txn(_) => return request(rows, op, page_bytes),
-        Op::Scan { detail, .. } if *detail != ScanDetail::Values && !miss.is_value => Depth::Head,
+        Op::Scan { detail, .. } if !detail.has_values() && !miss.is_value => Depth::Head,
         _ => Depth::Value,
     };
     let behind_value = KeyRange::of_key(&miss.key).end;

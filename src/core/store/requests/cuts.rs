@@ -40,7 +40,7 @@ use crate::{
     },
     threshold::{Threshold, threshold},
     types::{Fact, Instant, KeyRange, ShardId},
-    wire::{ChangedKeys, CutId, CutReply, CutStep, PieceRevision, RefusalCause, ShardOrder},
+    wire::{ChangedKeys, CutId, CutReply, CutStep, PieceRevision, PieceTime, RefusalCause, ShardOrder},
 };
 
 /// A cut ends if it is not asked for during this time.
@@ -77,6 +77,8 @@ pub struct Piece {
     log: (u64, u64),
     /// The time of the shard.
     time: u64,
+    /// See [`PieceTime`].
+    stamp: Option<u64>,
     /// See [`PieceRevision`].
     revision: u64,
     locked: Vec<Bytes>,
@@ -199,7 +201,12 @@ impl Cuts {
             locked: piece.locked.clone(),
             more_locks_from: piece.more_locks_from.clone(),
         });
-        CutReply::Revisions(cx.id, cx.incarnation, pieces.collect())
+        let time_of = |piece: &Piece| Some(PieceTime { shard: piece.shard, time: piece.time, stamp: piece.stamp? });
+        let times = Vec::from_iter(cut.pieces.values().filter_map(time_of));
+        if times.is_empty() {
+            return CutReply::Revisions(cx.id, cx.incarnation, pieces.collect());
+        }
+        CutReply::StampedRevisions(cx.id, cx.incarnation, pieces.collect(), times)
     }
 
     /// The answer to [`CutStep::ChangedKeys`]. The replica has gone on since the cut, and may have lost keys or history.
@@ -372,6 +379,7 @@ impl Cuts {
                 range: range.clone(),
                 log,
                 time,
+                stamp: machine.stamp(time),
                 revision: machine.revision(),
                 locked,
                 more_locks_from,
@@ -436,7 +444,9 @@ impl Cuts {
         out: &mut StoreReady,
     ) -> Result<Served, EngineError> {
         let CutPageRead { ticket, cut, shard, reply, bytes } = read;
-        let is_trusted = self.held.get(&cut).is_some_and(|cut| cut.pieces.values().any(|piece| piece.shard == shard));
+        let piece = self.held.get(&cut).and_then(|cut| cut.pieces.values().find(|piece| piece.shard == shard));
+        let is_trusted = piece.is_some();
+        let stamp = piece.and_then(|piece| piece.stamp);
         let mut damage = None;
         let reply = match reply {
             // The cut has ended meanwhile, or the replica was quarantined.
@@ -450,6 +460,7 @@ impl Cuts {
                 refusal if refusal.cause == RefusalCause::Lost => CutReply::Lost(refusal.to_string()),
                 refusal => CutReply::Later(refusal.to_string()),
             },
+            Ok(Ok(CutReply::Page(page))) if let Some(stamp) = stamp => CutReply::StampedPage(page, stamp),
             Ok(reply) => reply?,
         };
         Ok(Served { reply: Send::Cut { ticket, reply }, bytes, damage })

@@ -24,6 +24,7 @@ use crate::{
         damage::Damage,
         feature::{Conditions, Context, Feature},
         io::Served,
+        lifecycle::replica::Replicas,
         pinned_view::PinnedView,
     },
     types::{Incarnation, ShardId, StoreId},
@@ -46,6 +47,8 @@ struct Export {
     view: PinnedView,
     /// The time of the shard in that view, if the pages have TTLs.
     time: Option<u64>,
+    /// See [`crate::wire::Exported::stamp`].
+    stamp: Option<u64>,
     asked: Option<Asked>,
 }
 
@@ -72,26 +75,30 @@ impl Exports {
         (held.store, held.incarnation) == (cx.id, cx.incarnation) && self.under_way.contains_key(&held.number)
     }
 
-    /// If `reply` is the first page of an export and there are more, `view` is held for them. `time` is that of
-    /// the shard.
+    /// If `reply` is the first page of an export, it gets its stamp. If there are more, `view` is held for them. `time`
+    /// is that of the shard.
     #[inline]
     pub fn hold_view(
         &mut self,
-        reply: DataReply,
+        mut reply: DataReply,
         shard: ShardId,
         view: &View,
         time: u64,
+        replicas: &Replicas,
         config: &StoreConfig,
     ) -> DataReply {
-        if !has_more(&reply) {
+        let DataReply::Done(Answer::Exported(page)) = &mut reply else { return reply };
+        let time = page.ttls.is_some().then_some(time);
+        let stamp = time.and_then(|time| replicas.group(shard)?.machine()?.stamp(time));
+        page.stamp = stamp;
+        if page.next.is_none() {
             return reply;
         }
         if self.len() >= config.snapshots_max.div_ceil(2) {
             return DataReply::Refused(Refusal::overloaded("too many exports are under way in this store".into()));
         }
         self.begun += 1;
-        let time = matches!(&reply, DataReply::Done(Answer::Exported(page)) if page.ttls.is_some()).then_some(time);
-        let export = Export { shard, view: PinnedView::new(view), time, asked: None };
+        let export = Export { shard, view: PinnedView::new(view), time, stamp, asked: None };
         let before = self.under_way.insert(self.begun, export);
         assert!(before.is_none(), "two exports have one number");
         reply
@@ -158,7 +165,7 @@ impl Exports {
         };
         export.view.mark_used();
         let mut damage = None;
-        let reply = match reply {
+        let mut reply = match reply {
             Err(why) => DataReply::Refused(Refusal::new(RefusalCause::Panicked, why)),
             Ok(Err(EngineError::Damaged(why))) => {
                 damage = Some((export.shard, why));
@@ -170,6 +177,9 @@ impl Exports {
                 DataReply::Refused(Refusal::invalid("the shard of this export does not have that key".into()))
             }),
         };
+        if let DataReply::Done(Answer::Exported(page)) = &mut reply {
+            page.stamp = export.stamp;
+        }
         // The router may have asked for this page again while it was read.
         if !has_more(&reply) && export.asked.is_none() {
             self.under_way.remove(&held.number);

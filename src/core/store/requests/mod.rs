@@ -438,7 +438,8 @@ impl Store {
             {
                 self.add_unix_time(shard, answer);
             }
-            self.features.exports.hold_view(reply, shard, rows.view, times.now.unwrap_or(0), &self.config)
+            let time = times.now.unwrap_or(0);
+            self.features.exports.hold_view(reply, shard, rows.view, time, &self.replicas, &self.config)
         });
         self.answered_bytes += read.as_ref().map_or(0, bytes_of);
         let reply = read.unwrap_or_else(|_not_owned| {

@@ -76,10 +76,10 @@ fn read_step(shard: &ShardView, time: u64, step: &CutStep, bytes: &mut usize) ->
                 }
                 is_taken
             })?;
-            scanned.map(|(next, end)| CutReply::Page(CutPage { rows, next, end }))
+            scanned.map(|(next, end)| CutReply::Page(CutPage { rows, next, end, stamp: None }))
         }
         CutStep::Rows { keys, bytes_max } => {
-            let mut page = CutPage { rows: Vec::new(), next: None, end: Bytes::new() };
+            let mut page = CutPage { rows: Vec::new(), next: None, end: Bytes::new(), stamp: None };
             for key in keys {
                 let row = if *bytes < *bytes_max as usize { shard.row(key)?.ok() } else { None };
                 let Some(row) = row else {
@@ -93,7 +93,7 @@ fn read_step(shard: &ShardView, time: u64, step: &CutStep, bytes: &mut usize) ->
         CutStep::LockedKeys(range) => shard.locked_keys(range, FLAGGED_ROWS_MAX.get())?.map(|(keys, next)| {
             *bytes = keys.iter().map(Bytes::len).sum();
             let rows = keys.into_iter().map(|key| CutRow { key, content: None, writer: None }).collect();
-            CutReply::Page(CutPage { rows, next, end: Bytes::new() })
+            CutReply::Page(CutPage { rows, next, end: Bytes::new(), stamp: None })
         }),
         _ => unreachable!("only these read rows"),
     };

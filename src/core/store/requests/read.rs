@@ -53,10 +53,16 @@ pub fn read(shard: &ShardView, op: &Op, reader: &Reader) -> Result<Result<DataRe
     let since = Since { overdue: times.overdue, waited };
     Ok(match op {
         Op::Read(read) => return read_key(shard, read, reader),
-        Op::Scan { range, rows_max, bytes_max, detail, order, is_part } => {
-            shard::scan(shard, range, *order, page_limits(*rows_max, *bytes_max), since, *detail, *is_part)?
-                .map(DataReply::Done)
-        }
+        Op::Scan { range, rows_max, bytes_max, detail, order, is_part } => shard::scan(
+            shard,
+            range,
+            *order,
+            page_limits(*rows_max, *bytes_max),
+            since,
+            (*detail, times.now.unwrap_or(0)),
+            *is_part,
+        )?
+        .map(DataReply::Done),
         Op::Export { .. } if shard.time()? < times.logged_min => Err(Unread::Expired(Vec::new())),
         Op::Export { from, bytes_max, wants_ttls, .. } => {
             let page = read_page(shard, from, *bytes_max, held, wants_ttls.then_some(times.now.unwrap_or(0)))?;
@@ -136,7 +142,7 @@ pub fn read_page(
     let page = shard::export(shard, from, SCAN_BYTES_MAX.get().min(bytes_max as usize), on_expiry)?;
     Ok(page.map(|Page { rows, next, end }| {
         let next = next.filter(|next| *next != end).map(|next| (next, held));
-        DataReply::Done(Answer::Exported(Exported { rows, end, next, ttls: time.map(|_| ttls) }))
+        DataReply::Done(Answer::Exported(Exported { rows, end, next, ttls: time.map(|_| ttls), stamp: None }))
     }))
 }
 

@@ -38,7 +38,9 @@ impl DetachedScan {
         let limits = page_limits(*rows_max, *bytes_max);
         let (rows, since) =
             (ShardView::new(&self.view, self.request.shard), Since { overdue: self.overdue, waited: None });
-        match contained(|| patience.run(|| shard::scan(&rows, range, *order, limits, since, *detail, *is_part))) {
+        match contained(|| {
+            patience.run(|| shard::scan(&rows, range, *order, limits, since, (*detail, self.time), *is_part))
+        }) {
             Ok(Ok(Ok(page))) => ScanResult::Page(page),
             Ok(Err(EngineError::Cold(_))) => ScanResult::Cold,
             // The store meets the same again, and knows what to do about it.
@@ -90,7 +92,13 @@ impl Store {
         probe!(Reads, "a scan is read beside the turns of its store");
         let Waiting { ticket, op, until, .. } = self.waiting.remove(token).expect("looked at just now");
         let request = DataRequest::new(shard, epoch, until.since(self.now), op);
-        let scan = DetachedScan { ticket, request, view: rows.view.clone(), overdue: times.overdue };
+        let scan = DetachedScan {
+            ticket,
+            request,
+            view: rows.view.clone(),
+            overdue: times.overdue,
+            time: times.now.unwrap_or(0),
+        };
         Ok(Some(Send::Scan(Box::new(scan))))
     }
 

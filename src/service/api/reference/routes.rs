@@ -8,8 +8,8 @@ use crate::api::{
     batch::MEDIA_TYPE,
     cluster::{Prophet, Shards, Stores},
     export::{
-        BackupCommand, ChangesPage, ChangesRequest, EscapedRange, ExportedMetadata, Page, Revisions, RevisionsRequest,
-        RowsRequest,
+        BackupCommand, ChangesPage, ChangesRequest, ClusterTime, EscapedRange, ExportedMetadata, Page, Revisions,
+        RevisionsRequest, RowsRequest,
     },
     keys::{Border, Cut, DeleteRange, Key, Pair, Read, Scanned, Written},
     keyspaces::Keyspaces,
@@ -172,6 +172,7 @@ fn text_keys(api: &mut Description) {
         .optional("query", "count-only", flag(), "Gives only `count`, the number of keys before `next`.")
         .optional("query", "consistent", flag(), "`true` takes a cut for all pages. `false` needs none, and may show a part of a transaction, as a count does.")
         .optional("query", "cut", text(), "Shows the moment of this cut: of `POST /cuts`, or of the page before.")
+        .optional("header", "Want-Ttls", text(), "For `ctl scan`: with any value, the rows have `ttl` and `stamp`.")
         .reaches_etcd_rows()
         .answers::<Scanned>(200, "A page.");
 }
@@ -454,6 +455,14 @@ fn backups(api: &mut Description) {
     api.route("GET /export/metadata", "exportMetadata", "Reads the settings, and the users with their tokens' hashes.")
         .needs(Role::Admin)
         .answers::<ExportedMetadata>(200, "The users and settings.");
+    api.route(
+        "GET /time",
+        "time",
+        "Reads the wall clock of a majority of the nodes, by which a restore shortens TTLs.",
+    )
+    .needs(Role::Client)
+    .answers::<ClusterTime>(200, "The time.")
+    .answers::<Written>(404, "Some nodes run a build without this route.");
     let cut = String::from("5f3a9c01d2e4b678");
     let range = EscapedRange { start: "jobs/".into(), end: "jobs0".into() };
     api.route(

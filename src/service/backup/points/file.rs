@@ -3,6 +3,8 @@
 //! ```text
 //! # matrixkv point NAME    its own name, so that a renamed file is noticed
 //! # position JSON          the revisions of its cut
+//! # stamp MILLIS           the stamp of its TTLs, if a shard has one
+//! # elapsed MILLISms       the time by which unchanged keys have aged since the point before, if the shards tell it
 //! # metadata JSON          the users and settings, if they have changed or a full backup shares the cut
 //! # cleared START END      no earlier key of this range is left; a TAB is between the two keys
 //! ...                      the rows of these ranges, and the other changed keys
@@ -11,12 +13,12 @@
 
 use std::{io, path::Path};
 
-use super::{UNFINISHED, catalog::Point};
+use super::{UNFINISHED, catalog::Point, position::Position};
 use crate::{
-    api::export::{Metadata, Revisions},
+    api::export::Metadata,
     backup::{
         lines::Lines,
-        pairs::{CLEARED, DELETED, Entry, PairReader, cleared_range},
+        pairs::{CLEARED, DELETED, Entry, PairReader, STAMP, cleared_range, stamp_line},
         parts::{LAST_LINE, METADATA},
         storage::{NewFile, Storage},
     },
@@ -26,6 +28,7 @@ use crate::{
 
 const FIRST_LINE: &str = "# matrixkv point ";
 const POSITION: &str = "# position ";
+const ELAPSED: &str = "# elapsed ";
 
 /// Bytes of one read. Most points need only one.
 pub(super) const PIECE_BYTES: usize = 2 << 20;
@@ -38,17 +41,28 @@ pub(super) struct PointWriter {
 }
 
 impl PointWriter {
-    /// `metadata` is JSON.
+    /// `elapsed` is [`Position::elapsed_since`] the point before, and `metadata` is JSON.
     pub fn new(
         storage: &dyn Storage,
         point: &Point,
-        revisions: &Revisions,
+        position: &Position,
+        elapsed: Option<u64>,
         metadata: Option<&str>,
     ) -> io::Result<Self> {
         let path = point.path();
         let file = storage.begin_file(&path.with_file_name(UNFINISHED), &path)?;
         let mut writer = PointWriter { file, sum: crc32fast::Hasher::new(), bytes: 0 };
-        writer.write(&format!("{FIRST_LINE}{}\n{POSITION}{}\n", point.name(), serde_json::to_string(revisions)?))?;
+        writer.write(&format!(
+            "{FIRST_LINE}{}\n{POSITION}{}\n",
+            point.name(),
+            serde_json::to_string(&position.revisions)?
+        ))?;
+        if let stamp @ Some(_) = position.revisions.stamp {
+            writer.write(&stamp_line(stamp))?;
+        }
+        if let Some(millis) = elapsed {
+            writer.write(&format!("{ELAPSED}{millis}ms\n"))?;
+        }
         if let Some(json) = metadata {
             writer.write(&format!("{METADATA}{json}\n"))?;
         }
@@ -71,8 +85,11 @@ impl PointWriter {
 
 /// A line of a point.
 pub(super) enum Item<'a> {
-    /// The JSON of [`Revisions`]. A restore does not need it, so it is not parsed.
+    /// The JSON of a [`Position`]. A restore does not need it, so it is not parsed.
     Position(&'a str),
+    Stamp(u64),
+    /// In milliseconds. It comes before all rows.
+    Elapsed(u64),
     Metadata(Metadata),
     Cleared(KeyRange),
     /// `None` for a key that is deleted.
@@ -122,6 +139,10 @@ pub(super) fn read_point(
 fn parse<'a>(line: &'a str, reader: &mut PairReader) -> Option<Option<Item<'a>>> {
     let item = if let Some(json) = line.strip_prefix(POSITION) {
         Item::Position(json)
+    } else if let Some(digits) = line.strip_prefix(STAMP) {
+        Item::Stamp(digits.parse().ok()?)
+    } else if let Some(millis) = line.strip_prefix(ELAPSED) {
+        Item::Elapsed(millis.strip_suffix("ms")?.parse().ok()?)
     } else if let Some(json) = line.strip_prefix(METADATA) {
         Item::Metadata(serde_json::from_str(json).ok()?)
     } else if let Some(ends) = line.strip_prefix(CLEARED) {

@@ -1,10 +1,12 @@
 //! Lays a chain of points over its full backup. A day has too many points to read them side by side, so they are folded in
 //! memory, one after the other. Each time that is full it becomes a run: a sorted temporary file, which is read as an
 //! increment is.
+//!
+//! Each point says by how much unchanged keys have aged since the one before. The fold sums that up, and subtracts it when
+//! it writes a run. It drops no key by its TTL, since a later point has the deletion of each key that has expired.
 
 use std::{
     collections::BTreeMap,
-    fmt::Write as _,
     io,
     ops::Bound,
     path::{Path, PathBuf},
@@ -24,6 +26,7 @@ use crate::{
         storage::{Place, Storage},
     },
     http::rows::escape,
+    planted,
     probe::probe,
     threshold::{Threshold, threshold},
     types::KeyRange,
@@ -41,11 +44,14 @@ pub struct Fold {
     /// The full backup, and then the runs.
     levels: Vec<Backup>,
     scratch: Place,
-    /// The time of the full backup, and that of the last point of the chain.
-    root_time: Duration,
-    time: Duration,
+    /// The time in the name of the last point that was added, and its stamp.
+    time: Option<Duration>,
+    stamp: Option<u64>,
+    /// The milliseconds from the last run, or from the full backup, to that point.
+    age: u64,
     metadata: Option<Metadata>,
-    /// The changes since the last run. The rows are later than the ranges that have them.
+    /// The changes since the last run. The rows are later than the ranges that have them. Their TTLs count from that
+    /// run too, so they are longer by `age`.
     cleared: Vec<KeyRange>,
     rows: BTreeMap<Vec<u8>, Option<Entry>>,
     bytes: usize,
@@ -66,8 +72,9 @@ impl Fold {
         Ok(Fold {
             levels: vec![full],
             scratch,
-            root_time: root.time,
-            time: chain.last().time,
+            time: None,
+            stamp: None,
+            age: 0,
             metadata: None,
             cleared: Vec::new(),
             rows: BTreeMap::new(),
@@ -82,16 +89,26 @@ impl Fold {
 
     /// Adds the next point of the chain, from its first one on.
     pub fn add(&mut self, storage: &dyn Storage, point: &Point, first_piece: Vec<u8>) -> Result<(), String> {
-        let age = self.age_of(point.time);
+        // The first point shows the moment of the full backup, so no key ages by it.
+        let is_root = self.time.is_none();
+        // A point from before cluster version 18 has only the wall clock of the machine that made it.
+        let by_wall_clock = point.time.saturating_sub(self.time.unwrap_or(point.time)).as_millis() as u64;
+        let age_before = self.age;
+        self.age += by_wall_clock;
+        self.time = Some(point.time);
+        self.stamp = None;
         read_point(storage, point, Some(first_piece), |item| {
+            planted!(AgePointsByWallClock if matches!(item, Item::Elapsed(_)), return Ok(()));
             match item {
                 Item::Position(_) => {}
+                Item::Stamp(stamp) => self.stamp = Some(stamp),
+                Item::Elapsed(_) if is_root => {}
+                Item::Elapsed(millis) => self.age = age_before + millis,
                 Item::Metadata(metadata) => self.metadata = Some(metadata),
                 Item::Cleared(range) => self.clear(range),
                 Item::Row(key, mut entry) => {
                     if let Some(Entry { millis: Some(millis), .. }) = &mut entry {
-                        // The key was still there at the last cut, or a later point deletes it.
-                        *millis = millis.saturating_sub(age).max(1);
+                        *millis = millis.saturating_add(self.age);
                     }
                     self.bytes += bytes_of(&key, &entry);
                     self.bytes -= self.rows.get(&key).map_or(0, |earlier| bytes_of(&key, earlier));
@@ -111,14 +128,10 @@ impl Fold {
         self.write_run()?;
         let mut backup = self.levels.pop().expect("a run was written just now");
         backup.earlier = self.levels;
+        backup.stamp = self.stamp;
         backup.metadata = Some(self.metadata.ok_or("no point of the chain has the users and settings")?);
         backup.count_rows()?;
         Ok(backup)
-    }
-
-    /// The milliseconds from `time` to the last point.
-    fn age_of(&self, time: Duration) -> u64 {
-        self.time.saturating_sub(time).as_millis() as u64
     }
 
     fn clear(&mut self, range: KeyRange) {
@@ -137,23 +150,22 @@ impl Fold {
         let run = self.levels[0].run_on(self.scratch.storage.clone(), path);
         self.levels.push(run);
         self.bytes = 0;
+        self.age = 0;
         Ok(())
     }
 
     fn write_rows(&mut self, path: &Path) -> io::Result<()> {
         let mut file = self.scratch.storage.begin_file(&path.with_extension("new"), path)?;
-        let mut text = String::new();
-        if self.levels.len() == 1 {
-            // Only the keys of the full backup are still to age.
-            writeln!(text, "{AGED}{}ms ", self.age_of(self.root_time)).expect("a string takes all text");
-        }
+        let mut text = format!("{AGED}{}ms \n", self.age);
         let mut cleared = KeyRange::union(std::mem::take(&mut self.cleared)).into_iter().peekable();
         for (key, entry) in std::mem::take(&mut self.rows) {
             while let Some(range) = cleared.next_if(|range| range.start <= key) {
                 text.push_str(&cleared_line(&range));
             }
             match entry {
-                Some(Entry { value, millis }) => {
+                Some(Entry { value, millis, .. }) => {
+                    // The key was still there at the last point, even if it was overdue.
+                    let millis = millis.map(|millis| millis.saturating_sub(self.age).max(1));
                     add_row(&mut text, &format!("{}\t{}", escape(&key), escape(&value)), millis)
                 }
                 None => text.extend([DELETED, &escape(&key), "\n"]),

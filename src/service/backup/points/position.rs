@@ -1,6 +1,6 @@
 //! The place in the changes of a cluster up to which a continuous backup has them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -64,6 +64,18 @@ impl Position {
         self.revisions.cluster_id
     }
 
+    /// The milliseconds by which unchanged keys have aged since `earlier`: the least advance of a shard's time. A key may
+    /// have moved to another shard, and no wall clock can be trusted. `None` if either position has no times.
+    pub(super) fn elapsed_since(&self, earlier: &Position) -> Option<u64> {
+        let (now, before) = (&self.revisions.times, &earlier.revisions.times);
+        if now.is_empty() || before.is_empty() {
+            return None;
+        }
+        let before = BTreeMap::from_iter(before.iter().copied());
+        let advances = now.iter().filter_map(|(shard, time)| Some(time.saturating_sub(*before.get(shard)?)));
+        Some(advances.min().unwrap_or(0))
+    }
+
     /// The ranges that have a later revision here than in `earlier`, each within one shard, with its earlier revision.
     /// `None` if the two cannot be compared.
     pub(super) fn advanced_since(&self, earlier: &Position) -> Option<Vec<Span>> {
@@ -99,7 +111,24 @@ mod tests {
         let shards =
             shards.iter().map(|&(start, revision)| ShardRevision { start: start.into(), revision, locked: vec![] });
         let stores = stores.iter().map(|store| store.to_string()).collect();
-        Revisions { cluster_id: 1, stores, shards: shards.collect(), error: String::new() }.try_into().unwrap()
+        let shards = shards.collect();
+        Revisions { cluster_id: 1, stores, shards, times: Vec::new(), stamp: None, error: String::new() }
+            .try_into()
+            .unwrap()
+    }
+
+    #[test]
+    fn keys_age_by_the_least_advance_of_a_shard_that_both_positions_have() {
+        let with_times = |times: &[(u64, u64)]| {
+            let mut position = position(&[], &[("", 1)]);
+            position.revisions.times = times.into();
+            position
+        };
+        let elapsed = |times| with_times(times).elapsed_since(&with_times(&[(1, 1000), (2, 50)]));
+        assert_eq!(elapsed(&[(1, 6000), (2, 4050), (3, 7)]), Some(4000));
+        assert_eq!(elapsed(&[(1, 900), (2, 4050)]), Some(0));
+        assert_eq!(elapsed(&[(3, 9000)]), Some(0));
+        assert_eq!(elapsed(&[]), None);
     }
 
     #[test]

@@ -191,11 +191,13 @@ impl<E: Env> Recorder<E> {
         };
         // A full backup reads its users and settings at its end, which may be hours after this cut.
         let changed_metadata = (is_root || self.metadata.as_ref() != Some(&metadata)).then_some(metadata.as_str());
-        let begin_file = |point: &Point| PointWriter::new(&*self.storage, point, &position.revisions, changed_metadata);
+        let begin_file =
+            |point: &Point, elapsed| PointWriter::new(&*self.storage, point, position, elapsed, changed_metadata);
         let mut linked = None;
         if let Some(last) = self.last.as_ref().filter(|last| last.cluster == position.cluster()) {
             point.since = Some(last.point.cut);
-            let mut writer = begin_file(&point)?;
+            let elapsed = last.position.as_ref().and_then(|earlier| position.elapsed_since(earlier));
+            let mut writer = begin_file(&point, elapsed)?;
             let fetcher = Fetcher { client: &self.client, cut: snapshot.cut, position, page_bytes: self.page_bytes };
             if fetcher.copy_changes(last.position.as_ref(), &mut writer).await? {
                 linked = Some(writer);
@@ -206,7 +208,7 @@ impl<E: Env> Recorder<E> {
             Some(writer) => writer,
             None => {
                 point.since = None;
-                begin_file(&point)?
+                begin_file(&point, None)?
             }
         };
         let bytes = writer.finish(&point)?;

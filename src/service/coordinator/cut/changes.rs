@@ -8,7 +8,7 @@ use crate::{
     error::{Cause, Error},
     probe::probe,
     types::{ClusterVersion, Incarnation, KeyRange, Order, StoreId},
-    wire::{ChangedKeys, CutId, CutPage, CutReply, CutStep, PieceRevision},
+    wire::{ChangedKeys, CutId, CutPage, CutReply, CutStep, PieceRevision, PieceTime},
 };
 
 /// The state of all shards in a cut.
@@ -17,6 +17,8 @@ pub(crate) struct CutRevisions {
     pub stores: Vec<(StoreId, Incarnation)>,
     /// They cover all keys, ascending, and each names all its locked keys.
     pub pieces: Vec<PieceRevision>,
+    /// Of the pieces that have a stamp.
+    pub times: Vec<PieceTime>,
 }
 
 impl<E: Env> CutCoordinator<E> {
@@ -26,12 +28,18 @@ impl<E: Env> CutCoordinator<E> {
         let patience = self.router.rpc().patience(PATIENCE);
         let replies = self.step_stores(&self.router.store_addresses(), cut, CutStep::Revisions, patience).await;
         let have_all_answered = replies.iter().all(|reply| !matches!(reply, None | Some(CutReply::Later(_))));
-        let mut all = CutRevisions { stores: Vec::new(), pieces: Vec::new() };
+        let mut all = CutRevisions { stores: Vec::new(), pieces: Vec::new(), times: Vec::new() };
         for reply in replies {
-            if let Some(CutReply::Revisions(store, incarnation, pieces)) = reply {
-                all.stores.push((store, incarnation));
-                all.pieces.extend(pieces);
-            }
+            let (store, incarnation, pieces, times) = match reply {
+                Some(CutReply::Revisions(store, incarnation, pieces)) => (store, incarnation, pieces, Vec::new()),
+                Some(CutReply::StampedRevisions(store, incarnation, pieces, times)) => {
+                    (store, incarnation, pieces, times)
+                }
+                _ => continue,
+            };
+            all.stores.push((store, incarnation));
+            all.pieces.extend(pieces);
+            all.times.extend(times);
         }
         all.pieces.sort_by(|one, other| one.range.start.cmp(&other.range.start));
         // Two addresses may lead to one store.

@@ -195,6 +195,7 @@ impl<E: Env> CutCoordinator<E> {
             Some(CutReply::Later(why)) => Err(Error::new(Cause::Unavailable, why)),
             Some(CutReply::Lost(why)) => Err(Error::new(Cause::ValueLost, why)),
             Some(CutReply::Over) => Err(over()),
+            Some(CutReply::StampedPage(page, stamp)) => Ok(CutReply::Page(CutPage { stamp: Some(stamp), ..page })),
             Some(reply) => Ok(reply),
         }
     }
@@ -215,7 +216,7 @@ impl<E: Env> CutCoordinator<E> {
                 self.router.demand_version(ClusterVersion::REVERSE_SCANS)?;
                 part.start = lock(&self.known).last_boundary(cut, &part);
             }
-            let step = if detail != ScanDetail::Values && self.router.knows(ClusterVersion::SAFE_DEFAULTS) {
+            let step = if !detail.has_values() && self.router.knows(ClusterVersion::SAFE_DEFAULTS) {
                 CutStep::KeysPage { range: part.clone(), rows_max, bytes_max, is_reverse: order == Order::Descending }
             } else {
                 CutStep::page(part.clone(), rows_max, bytes_max, order)

@@ -1,5 +1,5 @@
-//! A restored cluster equals its backup: it has the same keys with the same values, no TTL is longer or lost, and
-//! it has the same users and settings. The files are read here without the product's reader.
+//! A restored cluster equals its backup: it has the same keys with the same values, each TTL is shorter by the
+//! time since the stamp, and it has the same users and settings. The files are read here without the product's reader.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,6 +28,8 @@ pub struct Content {
     pub rows: Rows,
     /// Users and settings, as `GET /export/metadata` has them.
     pub metadata: Value,
+    /// The time since 1970 from which the TTLs count.
+    pub stamp: Option<Duration>,
 }
 
 impl Content {
@@ -37,9 +39,12 @@ impl Content {
         // By first key: the milliseconds by which the TTLs of unchanged keys have become shorter.
         let mut aged: BTreeMap<Vec<u8>, i64> = BTreeMap::new();
         let bytes = |text| unescape(text).unwrap_or_default();
+        self.stamp = None;
         for line in text.lines() {
             if let Some(json) = line.strip_prefix("# metadata ") {
                 self.metadata = serde_json::from_str(json).unwrap_or_default();
+            } else if let Some(digits) = line.strip_prefix("# stamp ") {
+                self.stamp = self.stamp.max(digits.parse().ok().map(Duration::from_millis));
             } else if let Some(text) = line.strip_prefix("# ttl ") {
                 ttl = text.trim_end_matches("ms").parse().ok().map(Duration::from_millis);
             } else if let Some(key) = line.strip_prefix("# deleted ") {
@@ -60,6 +65,15 @@ impl Content {
         }
         self.rows.append(&mut written);
         self
+    }
+
+    /// Shortens the TTLs as a restore must that begins after `unix_time`, and removes the keys that have ended by then.
+    pub fn age_to(&mut self, unix_time: Duration) {
+        let passed = self.stamp.map_or(Duration::ZERO, |stamp| unix_time.saturating_sub(stamp));
+        for (_, ttl) in self.rows.values_mut() {
+            *ttl = ttl.map(|ttl| ttl.saturating_sub(passed));
+        }
+        self.rows.retain(|_, (_, ttl)| passed.is_zero() || *ttl != Some(Duration::ZERO));
     }
 
     /// The parts of `range` of which a backup must have every row. Of each keyspace of etcd's API it may lack the log
@@ -91,7 +105,7 @@ impl Content {
     /// The first difference between this backup and a cluster whose restore began `age` ago.
     pub fn judge_restored(&self, restored: &Content, age: Duration) -> Result<(), String> {
         if let Some(key) = restored.rows.keys().find(|key| !self.rows.contains_key(*key)) {
-            return Err(format!("has {}, which the backup lacks", name(key)));
+            return Err(format!("has {}, which the backup lacks or whose TTL has ended", name(key)));
         }
         has_rows(&restored.rows, &self.rows, age)?;
         ["users", "settings"].into_iter().try_for_each(|part| match (&restored.metadata[part], &self.metadata[part]) {

@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 use super::{
     Backups,
     content::{Content, Row, Rows, has_rows},
+    ttls::{self, Clocks},
 };
 use crate::{
     check::{Invariant, ledger::Key, reads::Read},
@@ -44,7 +45,7 @@ pub const BACKUP_PREFIX: &[u8] = b"\0\0backup/";
 const BACKUP_KEYS: usize = 4;
 
 /// No run sees its end, and no jump of a clock takes a tenth of it.
-const TTL: Duration = Duration::from_secs(1000 * 24 * 3600);
+pub const TTL: Duration = Duration::from_secs(1000 * 24 * 3600);
 
 /// A backup that rests so long has lost its cut, and must begin again.
 const OUTLASTS_CUT: Duration = Duration::from_secs(12);
@@ -79,7 +80,12 @@ fn awkward_rows() -> Rows {
 
 /// Begins the backup before `heal_at`, and goes on until it is complete. `None` after a violation. To be run on the
 /// watcher's machine.
-pub async fn back_up_under_faults(world: World, heal_at: Duration, increments: usize) -> Option<BackedUp> {
+pub async fn back_up_under_faults(
+    world: World,
+    heal_at: Duration,
+    increments: usize,
+    clocks: Clocks,
+) -> Option<BackedUp> {
     let (env, mut rng) = (world.watcher_env(), seeded_rng(world.knobs().seed, "backup"));
     let mut at = rng.duration(heal_at / 4, heal_at * 3 / (3 + increments as u32));
     let has_transactions = world.knobs().has_transactions();
@@ -119,7 +125,8 @@ pub async fn back_up_under_faults(world: World, heal_at: Duration, increments: u
         {
             return wrong(&world, "is not of one moment".into());
         }
-        if let Err(why) = judge(&world, &backup, &content, &keys, has_user, at) {
+        let judged = judge(&world, &backup, &content, &keys, has_user, at);
+        if let Err(why) = judged.and_then(|()| ttls::judge(&world, clocks, &content, at..=world.now())) {
             return wrong(&world, why);
         }
     }

@@ -4,6 +4,7 @@ mod content;
 mod copy;
 mod points;
 mod restore;
+mod ttls;
 mod undo;
 
 use matrixkv::{
@@ -23,6 +24,10 @@ use crate::{
     plan::Plan,
     world::World,
 };
+
+/// The share of the seeds of other families that make a backup, if their values are short and their shards not tiny.
+const SHARE: f64 = 0.3;
+const SHARD_BYTES_MIN: u64 = 256;
 
 /// The knobs of backups.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
@@ -58,10 +63,14 @@ impl Workload for Backups {
         if !self.backs_up {
             return;
         }
+        let clocks = ttls::Clocks::of(&plan);
         let copied = match self.follows {
-            true => world.watcher().spawn(points::follow_under_faults(world.clone(), plan.heal_at)).await,
+            true => world.watcher().spawn(points::follow_under_faults(world.clone(), plan.heal_at, clocks)).await,
             false => {
-                world.watcher().spawn(copy::back_up_under_faults(world.clone(), plan.heal_at, self.increments)).await
+                world
+                    .watcher()
+                    .spawn(copy::back_up_under_faults(world.clone(), plan.heal_at, self.increments, clocks))
+                    .await
             }
         };
         let Some(backup) = copied.expect("clients do not die") else { return };
@@ -70,12 +79,35 @@ impl Workload for Backups {
     }
 }
 
+impl Backups {
+    /// Adds the workload to some seeds, after their families have shaped the cluster, so that it meets each of them.
+    pub(crate) fn add_to_some(knobs: &mut Knobs) {
+        let mut rng = seeded_rng(knobs.seed, "backups of any family");
+        let is_cheap = knobs.get::<Bulk>().bulk_keys == 0 && knobs.large_value_bytes == 0;
+        let fits = is_cheap && knobs.shard_capacity >= SHARD_BYTES_MIN && !knobs.get::<Backups>().backs_up;
+        if fits && rng.chance(SHARE) {
+            choose_backup(knobs, &mut rng);
+        }
+    }
+}
+
 fn back_up(knobs: &mut Knobs, rng: &mut Rng) {
     // A restore is cheap where values are short and keys are few.
     if knobs.get::<Bulk>().bulk_keys > 0 {
         return;
     }
-    (knobs.large_value_bytes, knobs.shard_capacity) = (0, knobs.shard_capacity.max(256));
+    (knobs.large_value_bytes, knobs.shard_capacity) = (0, knobs.shard_capacity.max(SHARD_BYTES_MIN));
+    choose_backup(knobs, rng);
+    // An increment shows most where keys stay, go and expire, and a backup of one moment beside transactions.
+    if rng.chance(0.4) {
+        Transactions::add_to(knobs, millis(1000));
+    } else {
+        knobs.workloads.insert(if knobs.has_redis() && rng.chance(0.6) { Clients::Leases } else { Clients::Set });
+    }
+}
+
+/// Chooses among a single backup, increments and points.
+fn choose_backup(knobs: &mut Knobs, rng: &mut Rng) {
     let increments = if knobs.all_know(ClusterVersion::TRANSACTIONS) { pick(rng, &[0, 1, 2, 2]) } else { 0 };
     let follows = knobs.all_know(ClusterVersion::POINTS) && seeded_rng(knobs.seed, "follows").chance(0.5);
     knobs.set(Backups {
@@ -84,10 +116,4 @@ fn back_up(knobs: &mut Knobs, rng: &mut Rng) {
         follows,
         ..Backups::default()
     });
-    // An increment shows most where keys stay, go and expire, and a backup of one moment beside transactions.
-    if rng.chance(0.4) {
-        Transactions::add_to(knobs, millis(1000));
-    } else {
-        knobs.workloads.insert(if knobs.has_redis() && rng.chance(0.6) { Clients::Leases } else { Clients::Set });
-    }
 }

@@ -28,8 +28,15 @@ use super::{
         BACKUP_PACE, BACKUP_PREFIX, BackedUp, OwnKeys, Source, judge_moment, must_succeed, nodes_in_turn, text,
         with_failing_calls, wrong,
     },
+    ttls::{self, Clocks},
 };
-use crate::{cluster::Cluster, env::SimEnv, knobs::seeded_rng, workload::transactions::Transactions, world::World};
+use crate::{
+    cluster::Cluster,
+    env::{SimEnv, WallClock},
+    knobs::seeded_rng,
+    workload::transactions::Transactions,
+    world::World,
+};
 
 /// The pause between two points. It is shorter than the product's, since a run is.
 const PAUSE: RangeInclusive<Duration> = Duration::from_millis(50)..=Duration::from_millis(1500);
@@ -38,10 +45,14 @@ const PATIENCE: Duration = Duration::from_secs(60);
 /// Points of a run that are compared with the model, beside those of full backups.
 const JUDGED_MAX: usize = 40;
 const SCRATCH: &str = "/scratch";
+/// The wall clock of the backup's machine steps forward by so many milliseconds, now and then.
+const CLOCK_STEP: i64 = 3_600_000;
 
 /// The points and the full backups so far.
 struct Series {
     env: SimEnv,
+    /// That of `env`.
+    wall_clock: WallClock,
     folders: Vec<PathBuf>,
     full_backups: Arc<Mutex<FullBackups>>,
     /// The time within which each cut was taken.
@@ -112,6 +123,9 @@ impl Series {
         let mut last_error = String::new();
         loop {
             world.sleep_until(next_time(world, rng)).await;
+            if rng.chance(0.1) {
+                self.wall_clock.set_error_millis(self.wall_clock.error_millis() + CLOCK_STEP);
+            }
             let began = world.now();
             let catalog = self.catalog();
             let is_running = self.full_backups().is_running;
@@ -156,7 +170,7 @@ impl Series {
     }
 
     /// Judges the points, and gives one of them.
-    fn judge(&self, world: &World, rng: &mut Rng) -> Result<(Chain, Content), String> {
+    fn judge(&self, world: &World, rng: &mut Rng, clocks: Clocks) -> Result<(Chain, Content), String> {
         let roots = self.full_backups().complete.clone();
         let points = self.points();
         for (folder, root) in &roots {
@@ -165,7 +179,12 @@ impl Series {
             let point = points.iter().find(|point| point.cut == root.cut).expect("its point comes first");
             if let Some(chain) = self.chain_of(point, &earlier) {
                 let full = Content::default().with_files(&text(self.env.disk(), folder));
-                demand_equal(&content_of(&self.env, &chain)?, &full)
+                let cuts = self.cuts[&chain.points[0].cut].clone();
+                let is_calm = clocks == Clocks::Right && world.model().is_calm_since(*cuts.start());
+                let passed = self.cuts[&point.cut].end().saturating_sub(*cuts.start());
+                // Each point ages keys by the least advance of any shard, and the stores take their views one by one.
+                let ttl_error_max = if is_calm { passed / 4 + Duration::from_millis(500) } else { Duration::MAX };
+                demand_equal(&content_of(&self.env, &chain)?, &full, ttl_error_max)
                     .map_err(|why| format!("{} {why}", point.name()))?;
                 world.record().count("points compared with a full backup", 1);
             }
@@ -177,6 +196,8 @@ impl Series {
             let content = content_of(&self.env, &chain)?;
             let what = format!("the backup's point {}", chain.last().name());
             judge_moment(world, &content, &what, self.cuts[&chain.last().cut].clone());
+            ttls::judge(world, clocks, &content, self.cuts[&chain.last().cut].clone())
+                .map_err(|why| format!("{} {why}", chain.last().name()))?;
             last = Some((chain, content));
         }
         Ok(last.expect("a point can be restored"))
@@ -199,11 +220,17 @@ fn next_time(world: &World, rng: &mut Rng) -> Duration {
 }
 
 /// Records points until after `heal_at`, and gives one of them. `None` after a violation. To be run on the watcher's machine.
-pub async fn follow_under_faults(world: World, heal_at: Duration) -> Option<BackedUp> {
+pub async fn follow_under_faults(world: World, heal_at: Duration, clocks: Clocks) -> Option<BackedUp> {
     let env = world.watcher_env();
     let mut rng = seeded_rng(world.knobs().seed, "points");
-    let mut series =
-        Series { env: env.clone(), folders: Vec::new(), full_backups: Arc::default(), cuts: BTreeMap::new() };
+    let wall_clock = WallClock::new(&mut rng);
+    let mut series = Series {
+        env: world.watcher_env().with_wall_clock(wall_clock.clone()),
+        wall_clock,
+        folders: Vec::new(),
+        full_backups: Arc::default(),
+        cuts: BTreeMap::new(),
+    };
     let changing = async {
         let mut rng = seeded_rng(world.knobs().seed, "backup");
         let mut keys = OwnKeys::default();
@@ -217,8 +244,10 @@ pub async fn follow_under_faults(world: World, heal_at: Duration) -> Option<Back
         let _ = program.delete_prefix([BACKUP_PREFIX, b"c"].concat()).await;
     };
     let ((), recorded) = join(changing, with_failing_calls(&world, series.record(&world, &mut rng, heal_at))).await;
-    match recorded.and_then(|()| series.judge(&world, &mut rng)) {
-        Ok((chain, content)) => Some(BackedUp { disk: env.disk().clone(), content, source: Source::Point(chain) }),
+    match recorded.and_then(|()| series.judge(&world, &mut rng, clocks)) {
+        Ok((chain, content)) => {
+            Some(BackedUp { disk: series.env.disk().clone(), content, source: Source::Point(chain) })
+        }
         Err(why) => wrong(&world, why),
     }
 }
@@ -241,14 +270,21 @@ fn content_of(env: &SimEnv, chain: &Chain) -> Result<Content, String> {
         .for_each_row(|key, entry| _ = rows.insert(key, (entry.value, entry.millis.map(Duration::from_millis))))?;
     let files = chain.points.iter().flat_map(|point| env.disk().read(&point.path()).expect("this disk has no faults"));
     let metadata = Content::default().with_files(&String::from_utf8_lossy(&Vec::from_iter(files))).metadata;
-    Ok(Content { rows, metadata })
+    let last = env.disk().read(&chain.last().path()).expect("this disk has no faults");
+    let stamp = Content::default().with_files(&String::from_utf8_lossy(&last)).stamp;
+    Ok(Content { rows, metadata, stamp })
 }
 
-/// The rest of a TTL may differ, since a point ages it by the clock of the backup, and a shard by its own.
-fn demand_equal(folded: &Content, full: &Content) -> Result<(), String> {
+/// The rest of a TTL may differ by `ttl_error_max`.
+fn demand_equal(folded: &Content, full: &Content, ttl_error_max: Duration) -> Result<(), String> {
     let ranges = full.without_dead_rows(KeyRange::all());
     let keys = folded.rows.keys().chain(full.rows.keys()).filter(|key| ranges.iter().any(|range| range.contains(key)));
     for key in keys {
+        if let [Some(one), Some(other)] = [folded, full].map(|content| content.rows.get(key)?.1)
+            && one.abs_diff(other) > ttl_error_max
+        {
+            return Err(format!("gives {} the TTL {one:?}, and the full backup of its cut has {other:?}", name(key)));
+        }
         let [folded, full] =
             [folded, full].map(|content| content.rows.get(key).map(|(value, ttl)| (name(value), value, ttl.is_some())));
         if folded != full {

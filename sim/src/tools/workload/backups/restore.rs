@@ -17,13 +17,17 @@ use super::{
     content::{Content, name},
     copy::{BACKUP_FOLDERS, BACKUP_PACE, BACKUP_PREFIX, BackedUp, Source},
     points::open_point,
+    ttls::SKEW_MAX,
     undo,
 };
 use crate::{
     check::Invariant,
-    cluster::login::{self, with_token},
+    cluster::{
+        Cluster,
+        login::{self, with_token},
+    },
     env::SimEnv,
-    knobs::{HTTP_PORT, KeyShape, Knobs, seeded_rng},
+    knobs::{HTTP_PORT, KeyShape, Knobs, pick, seeded_rng},
     workload::second,
     world::{FIRST_CLIENT, World, client_machine},
 };
@@ -33,6 +37,12 @@ const PATIENCE: Duration = Duration::from_secs(30);
 
 /// The interval at which a node is asked whether it is ready, or lets a stranger in.
 const GLANCE: Duration = Duration::from_millis(100);
+
+/// The reading of a cluster's time that a restore gets is less old than this.
+const TIME_AGE_MAX: Duration = Duration::from_millis(500);
+
+/// The errors of one wall clock among three nodes, in milliseconds. A restore must ignore it.
+const CLOCK_ERRORS: [i64; 3] = [0, 3_600_000, -3_600_000];
 
 /// Name and token of the administrator that some new clusters have before the restore.
 const OWNER: &str = "owner";
@@ -64,8 +74,13 @@ pub(super) async fn demand_equal_restore(first: &World, BackedUp { disk, mut con
     let losses = first.model().shards.iter().map(|shard| shard.epoch.losses()).max().unwrap_or(0);
     // The first cluster could still be recovered, and would then hand out the versions of one more generation.
     let unused_from = (losses + 2) << GENERATION_BIT;
+    // The cluster is lost for a while, in which TTLs end.
+    first.sleep(rng.duration(Duration::ZERO, Duration::from_secs(60))).await;
     let story = async |world: World| {
         let all = second::all(&world);
+        if nodes == 3 {
+            world.wall_clock(0).set_error_millis(pick(&mut rng, &CLOCK_ERRORS));
+        }
         for &node in &all {
             // As if the backup had a value at the limit.
             world.configure(node, move |options| {
@@ -79,7 +94,7 @@ pub(super) async fn demand_equal_restore(first: &World, BackedUp { disk, mut con
         world.intend(|intents| intents.voters = 0);
         let (client, has_owner) = (world.clone(), rng.chance(0.3));
         let judging = async move {
-            judge(&client.env_with(FIRST_CLIENT, disk), nodes, &content, has_owner, &source, unused_from).await
+            judge(&client.env_with(FIRST_CLIENT, disk), nodes, content, has_owner, &source, unused_from).await
         };
         if let Err(why) = client_machine(0).spawn(judging).await.expect("clients do not die") {
             return second::fail(&world, Invariant::Backup, why);
@@ -88,6 +103,7 @@ pub(super) async fn demand_equal_restore(first: &World, BackedUp { disk, mut con
         if nodes < 3 {
             return Some(());
         }
+        world.wall_clock(0).set_error_millis(0);
         second::stop(&world, &all).await?;
         let unlimited = world.moved(0);
         all.iter().for_each(|node| unlimited.give_folder(*node, &world.disk(*node).image(), false));
@@ -104,12 +120,13 @@ fn address(node: usize) -> String {
 async fn judge(
     env: &SimEnv,
     nodes: usize,
-    saved: &Content,
+    mut saved: Content,
     has_owner: bool,
     source: &Source,
     unused_from: u64,
 ) -> Result<(), String> {
-    let (first, last) = (address(0), address(nodes - 1));
+    let first = address(0);
+    let last = address(nodes - 1);
     let deadline = env.now() + PATIENCE;
     // With `peers` a node answers reads before it takes writes.
     for (node, path) in [(&first, "/ready"), (&first, "/get?key=a"), (&last, "/ready"), (&last, "/get?key=a")] {
@@ -122,7 +139,18 @@ async fn judge(
         ask(env, &first, "POST", "/users", &put_administrator(OWNER)).await?;
     }
 
+    // The first node must know of all others, or its own clock would be that of a majority.
+    let has_all_stores = |stores: Value| stores["stores"].as_array().is_some_and(|stores| stores.len() == nodes);
+    while !ask(env, &owner[0], "GET", "/stores", "").await.is_ok_and(has_all_stores) && env.now() < deadline {
+        env.sleep(GLANCE).await;
+    }
+
     let began = env.now();
+    // The clocks of the nodes may be a little ahead of this one, or behind it.
+    env.sleep(SKEW_MAX).await;
+    saved.age_to(env.unix_time());
+    let saved = &saved;
+    env.sleep(SKEW_MAX + TIME_AGE_MAX).await;
     let backup = match source {
         Source::Increments(increments) => Backup::open(env.disk(), Path::new(BACKUP_FOLDERS[*increments]))?,
         Source::Point(chain) => open_point(env, chain)?,
@@ -257,5 +285,5 @@ async fn ask(env: &SimEnv, node: &str, method: &str, path: &str, body: &str) -> 
 /// All that the cluster has.
 async fn read(env: &SimEnv, node: &str) -> Result<Content, String> {
     let rows = undo::read_rows(env, node).await?;
-    Ok(Content { rows, metadata: ask(env, node, "GET", "/export/metadata", "").await? })
+    Ok(Content { rows, metadata: ask(env, node, "GET", "/export/metadata", "").await?, stamp: None })
 }

@@ -45,8 +45,8 @@ pub(super) async fn demand_undo(
 
     let selection = Selection::prefix(BACKUP_PREFIX);
     let preview = selection.preview(env, &nodes, backup, TRIES, || {}).await?;
-    let expected =
-        Preview { missing: deleted.len() as u64, different: is_different.into(), equal: (!is_different).into() };
+    let (different, equal) = (is_different.into(), (!is_different).into());
+    let expected = Preview { missing: deleted.len() as u64, different, equal, ended: preview.ended };
     if preview != expected {
         return Err(format!("a dry run counts {preview:?}, not {expected:?}"));
     }

@@ -95,7 +95,7 @@ async fn load_under_faults(world: World, plan: Plan) -> Client<World> {
 /// Loads new values through `nodes`, and gives the model each write.
 async fn load_once(client: &mut Client<World>, nodes: &[usize], rng: &mut Rng, progress: Arc<Raise>) {
     let (world, value) = (client.cluster.clone(), client.new_value(rng.below(100) as usize).into_bytes());
-    let entry = |number| (format!("{PREFIX}{number}").into_bytes(), Entry { value: value.clone(), millis: None });
+    let entry = |number| (format!("{PREFIX}{number}").into_bytes(), Entry::permanent(value.clone()));
     let pairs: Pairs = (0..KEYS).map(entry).collect();
     let addresses: Vec<_> = nodes.iter().map(|node| world.client_address(*node)).collect();
     let sums = load(&client.env, &addresses, pairs.clone(), TRIES, Sums::default(), move || progress.raise()).await;

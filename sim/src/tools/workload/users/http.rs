@@ -25,7 +25,7 @@ use crate::{
 };
 
 /// Routes with the role that each needs. A `POST` has no body, so an administrator's changes nothing.
-const ROUTES: [(&str, &str, Role); 31] = [
+const ROUTES: [(&str, &str, Role); 32] = [
     ("GET", "/status", Role::Viewer),
     ("GET", "/shards?local=true", Role::Viewer),
     ("GET", "/stores", Role::Viewer),
@@ -46,6 +46,7 @@ const ROUTES: [(&str, &str, Role); 31] = [
     ("POST", "/export/changes", Role::Admin),
     ("POST", "/export/rows", Role::Admin),
     ("POST", "/backups", Role::Admin),
+    ("GET", "/time", Role::Client),
     ("POST", "/import", Role::Client),
     ("POST", "/users", Role::Admin),
     ("POST", "/config", Role::Admin),
