@@ -12,7 +12,7 @@ cd "$(dirname "$0")/../.."
 node_limits="limits.memory-max = \"${MEMORY_MAX_MB}MB\""
 node_schedule="split-load = 0"
 
-echo '| case | writes | scans a second | scan ms | write ms | scan over write | writers, times `consistent=false` | failed scans | backups |'
+echo '| case | writes | scans a second | scan ms | write ms | scan over write | writers, times with consistent=false | failed scans | backups |'
 echo '|---|---|---:|---:|---:|---:|---:|---:|---:|'
 status=0
 for case in ${CASES:-usual slots slow}; do

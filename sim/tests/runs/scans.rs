@@ -130,7 +130,7 @@ fn snapshots_succeed_on_slow_disks() {
 }
 
 #[test]
-#[ignore = "long: run by `.ci/run`"]
+#[ignore = "long: run by `just soak`"]
 fn scans_of_busy_keys_keep_their_bounds_on_slow_disks_beside_snapshots() {
     calm(3, "50ms").run(|sim| async move {
         split(&sim).await;

@@ -6,14 +6,24 @@
 
 use bytes::Bytes;
 
-use super::{Answer, Origin, PageRequest, Router};
+use super::{Answer, Origin, Router};
 use crate::{
     env::Env,
     error::Error,
     probe::probe,
-    types::{ClusterVersion, Order},
+    types::{ClusterVersion, KeyRange, Order},
     wire::{Op, RangeAnswer, RangeOp, ScanDetail, Span},
 };
+
+/// The keys and the limits of one page.
+#[derive(Clone)]
+pub(crate) struct PageRequest {
+    pub range: KeyRange,
+    pub order: Order,
+    pub rows_max: u32,
+    pub bytes_max: u32,
+    pub detail: ScanDetail,
+}
 
 /// Whether a part needs a revision.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use futures_util::FutureExt;
 
-use super::{Answer, Origin, Proof, Router};
+use super::{Answer, Origin, PageRequest, Proof, Router};
 use crate::{
     budget::PAGE_BYTES_MAX,
     env::Env,
@@ -179,16 +179,6 @@ impl<E: Env> Router<E> {
         let part = self.read_part(origin, request, Proof::None).await?;
         Ok(Scanned::of_rows(part.rows, part.next))
     }
-}
-
-/// The keys and the limits of one page.
-#[derive(Clone)]
-pub(crate) struct PageRequest {
-    pub range: KeyRange,
-    pub order: Order,
-    pub rows_max: u32,
-    pub bytes_max: u32,
-    pub detail: ScanDetail,
 }
 
 /// Collects the first rows of ascending ranges in an order, from as many pages as it takes: at most `rows_max` rows

@@ -33,7 +33,9 @@ use crate::{
     shard::{Blocked, Command, Proposal, Reply, ShardView, Transacted, Unread, count_wait},
     threshold::{Threshold, threshold},
     types::{ClusterVersion, Fact, KeyRange, Shard, ShardId, ShardRoute, Stale},
-    wire::{Answer, DataReply, DataRequest, Found, Op, RangeOp, Refusal, RefusalCause, TxnAnswer, TxnOp, Written},
+    wire::{
+        Answer, DataReply, DataRequest, Found, Op, RangeOp, Refusal, RefusalCause, Span, TxnAnswer, TxnOp, Written,
+    },
 };
 
 /// Routes in one refusal.
@@ -387,8 +389,10 @@ impl Store {
         }
         let op = &self.waiting.get(token).expect("looked at just now").op;
         let held = self.features.exports.next_view(self.id, self.incarnation);
-        let reader =
-            Reader { replicas: &self.replicas, histories: &self.features.histories, shard, held, times, waited };
+        let has_no_changes = |span: &Span| {
+            self.features.histories.get(shard).is_some_and(|history| history.has_no_changes(&span.range, span.revision))
+        };
+        let reader = Reader { replicas: &self.replicas, has_no_changes: &has_no_changes, shard, held, times, waited };
         let own = self.replicas.group(shard).filter(|_| is_as_in_view).and_then(Group::applied_machine);
         let known = own.map(|(applied, machine)| rows.with_machine(applied, machine)).transpose()?;
         // After two prefetches a read waits, since the caches may be too small for a long page.

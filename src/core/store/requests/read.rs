@@ -7,7 +7,7 @@ use crate::{
     planted,
     raft::Group,
     shard::{self, Blocked, Content, Current, NotOwned, Page, ShardView, Since, Unread},
-    store::{history::Histories, lifecycle::replica::Replicas},
+    store::lifecycle::replica::Replicas,
     threshold::{Threshold, threshold},
     types::ShardId,
     wire::{
@@ -33,7 +33,8 @@ pub struct Times {
 /// The facts of a read beside its view.
 pub struct Reader<'a> {
     pub replicas: &'a Replicas,
-    pub histories: &'a Histories,
+    /// Whether the history of the replica proves that these keys have not changed.
+    pub has_no_changes: &'a dyn Fn(&Span) -> bool,
     pub shard: ShardId,
     /// The view that an export names if it goes on.
     pub held: HeldView,
@@ -97,9 +98,9 @@ pub fn read(shard: &ShardView, op: &Op, reader: &Reader) -> Result<Result<DataRe
 
 /// The history is that of the replica's newest state, which may be ahead of the view. If a split has taken keys away
 /// since then, their changes have gone with them.
-fn has_no_changes(Span { range, revision }: &Span, reader: &Reader) -> bool {
-    let has_keys = reader.replicas.descriptor(reader.shard).is_some_and(|newest| newest.range.covers(range));
-    has_keys && reader.histories.get(reader.shard).is_some_and(|history| history.has_no_changes(range, *revision))
+fn has_no_changes(span: &Span, reader: &Reader) -> bool {
+    let has_keys = reader.replicas.descriptor(reader.shard).is_some_and(|newest| newest.range.covers(&span.range));
+    has_keys && (reader.has_no_changes)(span)
 }
 
 fn read_key(shard: &ShardView, read: &Read, reader: &Reader) -> Result<Result<DataReply, Unread>, EngineError> {
