@@ -70,6 +70,8 @@ pub(crate) struct Prepared {
     commit_bytes_max: u64,
     /// Whether a disk takes it although only its reserve is left, as it takes a deletion.
     uses_reserve: bool,
+    /// The moment from which the program's TTLs with named ends count.
+    prepared_at: Instant,
 }
 
 impl Prepared {
@@ -147,6 +149,7 @@ impl<E: Env> Transactions<E> {
             strategy,
             commit_bytes_max,
             uses_reserve: false,
+            prepared_at: self.router.env().now(),
         })
     }
 

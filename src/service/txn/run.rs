@@ -101,7 +101,7 @@ impl<E: Env> Transactions<E> {
             wanted.waits = true;
             planted!(SecondTryNoWait, wanted.waits = false);
         }
-        let result = Box::pin(self.coordinate(program, wanted, &mut attempts)).await;
+        let result = Box::pin(self.coordinate(run, wanted, &mut attempts)).await;
         result.map_err(|error| error.after(attempts))
     }
 
@@ -135,13 +135,20 @@ impl<E: Env> Transactions<E> {
         }
         buggify!(E, Transactions, "txn-commit-late");
         let locked = others.into_iter().map(|(key, _)| key).zip(seen).collect();
-        let ran = self.send_commit(taken.own, program.clone(), locked, deadline).await?;
+        let mut program = program.clone();
+        program.count_wait(self.millis_waited(run));
+        let ran = self.send_commit(taken.own, program, locked, deadline).await?;
         probe!(Transactions, ran.is_some() && own.start > 0, "the shard of a later, hot key commits a transaction");
         Ok(ran.map_or(Short::Conflict, Short::Done))
     }
 
+    fn millis_waited(&self, run: &Prepared) -> u64 {
+        self.router.env().now().since(run.prepared_at).as_millis() as u64
+    }
+
     /// Locks the keys of a program, evaluates it, and commits.
-    async fn coordinate(&self, program: &Program, wanted: Wanted<'_>, attempts: &mut Attempts) -> Result<Ran, Error> {
+    async fn coordinate(&self, run: &Prepared, wanted: Wanted<'_>, attempts: &mut Attempts) -> Result<Ran, Error> {
+        let program = run.program();
         loop {
             let (taken, seen) = match self.take(wanted).await? {
                 Took::Locks(taken, seen) => (taken, seen),
@@ -154,7 +161,11 @@ impl<E: Env> Transactions<E> {
                 // The error shows values, which count only if the locks have lasted.
                 Err(wrong) => return Box::pin(self.end(taken, released(wanted.uses))).await.and(Err(wrong)),
             };
-            let settlements = slots.into_iter().enumerate().map(|(place, slot)| {
+            let waited = self.millis_waited(run);
+            let settlements = slots.into_iter().enumerate().map(|(place, mut slot)| {
+                if let Some(change) = &mut slot.change {
+                    change.count_wait(waited);
+                }
                 // Each shard that is written must learn the number of a session, or it would still execute lower ones.
                 let is_wanted =
                     |(of, id): &(usize, WriteId)| *of == place || !id.is_kept_in_row() && slot.change.is_some();
