@@ -6,8 +6,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
     Content, Head, Reply, Row, Sums,
-    clock::ClockState,
     commits::Commits,
+    offsets::ClockState,
     removals::Removals,
     replays::{ReplayTable, Replays},
     row::value_of,

@@ -278,11 +278,7 @@ impl Env for RealEnv {
 
 /// The monotonic clock that goes on while the machine sleeps, which that of the standard library does not.
 fn uptime() -> Duration {
-    #[cfg(target_os = "linux")]
-    let clock = rustix::time::ClockId::Boottime;
-    #[cfg(not(target_os = "linux"))]
-    let clock = rustix::time::ClockId::Monotonic;
-    rustix::time::clock_gettime(clock).try_into().unwrap_or_default()
+    rustix::time::clock_gettime(os::UPTIME_CLOCK).try_into().unwrap_or_default()
 }
 
 #[cfg(test)]

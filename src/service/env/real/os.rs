@@ -19,6 +19,12 @@ pub fn boot_id() -> Option<String> {
     std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()
 }
 
+/// The clock that counts the time in which the machine sleeps. On macOS the monotonic one does.
+pub const UPTIME_CLOCK: rustix::time::ClockId = cfg_select! {
+    target_os = "linux" => rustix::time::ClockId::Boottime,
+    _ => rustix::time::ClockId::Monotonic,
+};
+
 #[cfg(target_os = "linux")]
 mod linux {
     use std::{
