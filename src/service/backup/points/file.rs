@@ -13,9 +13,9 @@
 
 use std::{io, path::Path};
 
-use super::{UNFINISHED, catalog::Point, position::Position};
+use super::{UNFINISHED, catalog::Point};
 use crate::{
-    api::export::Metadata,
+    api::export::{Metadata, Revisions},
     backup::{
         lines::Lines,
         pairs::{CLEARED, DELETED, Entry, PairReader, STAMP, cleared_range, stamp_line},
@@ -41,23 +41,19 @@ pub(super) struct PointWriter {
 }
 
 impl PointWriter {
-    /// `elapsed` is [`Position::elapsed_since`] the point before, and `metadata` is JSON.
+    /// `elapsed` is [`super::Position::elapsed_since`] the point before, and `metadata` is JSON.
     pub fn new(
         storage: &dyn Storage,
         point: &Point,
-        position: &Position,
+        revisions: &Revisions,
         elapsed: Option<u64>,
         metadata: Option<&str>,
     ) -> io::Result<Self> {
         let path = point.path();
         let file = storage.begin_file(&path.with_file_name(UNFINISHED), &path)?;
         let mut writer = PointWriter { file, sum: crc32fast::Hasher::new(), bytes: 0 };
-        writer.write(&format!(
-            "{FIRST_LINE}{}\n{POSITION}{}\n",
-            point.name(),
-            serde_json::to_string(&position.revisions)?
-        ))?;
-        if let stamp @ Some(_) = position.revisions.stamp {
+        writer.write(&format!("{FIRST_LINE}{}\n{POSITION}{}\n", point.name(), serde_json::to_string(revisions)?))?;
+        if let stamp @ Some(_) = revisions.stamp {
             writer.write(&stamp_line(stamp))?;
         }
         if let Some(millis) = elapsed {
@@ -85,7 +81,7 @@ impl PointWriter {
 
 /// A line of a point.
 pub(super) enum Item<'a> {
-    /// The JSON of a [`Position`]. A restore does not need it, so it is not parsed.
+    /// The JSON of a [`super::Position`]. A restore does not need it, so it is not parsed.
     Position(&'a str),
     Stamp(u64),
     /// In milliseconds. It comes before all rows.

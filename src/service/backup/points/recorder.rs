@@ -191,8 +191,9 @@ impl<E: Env> Recorder<E> {
         };
         // A full backup reads its users and settings at its end, which may be hours after this cut.
         let changed_metadata = (is_root || self.metadata.as_ref() != Some(&metadata)).then_some(metadata.as_str());
-        let begin_file =
-            |point: &Point, elapsed| PointWriter::new(&*self.storage, point, position, elapsed, changed_metadata);
+        let begin_file = |point: &Point, elapsed| {
+            PointWriter::new(&*self.storage, point, &position.revisions, elapsed, changed_metadata)
+        };
         let mut linked = None;
         if let Some(last) = self.last.as_ref().filter(|last| last.cluster == position.cluster()) {
             point.since = Some(last.point.cut);
