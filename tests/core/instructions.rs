@@ -103,9 +103,13 @@ impl Cluster {
     fn settle(&mut self) -> BTreeMap<Ticket, DataReply> {
         let mut replies = BTreeMap::new();
         while let Some(node) = self.0.iter_mut().find(|node| node.has_work()) {
+            let store = node.store.id();
             for send in node.turn() {
                 match send {
                     Send::Raft { to, message, .. } => self.0[to.0 as usize - 1].inbox.push(Input::Raft(message)),
+                    Send::Confirm { to, confirmations } => {
+                        self.0[to.0 as usize - 1].inbox.push(Input::Confirm { store, confirmations });
+                    }
                     Send::Reply { ticket, reply } => assert_eq!(replies.insert(ticket, reply), None, "{ticket:?}"),
                     // Heartbeats to Prophet and to other stores.
                     _ => {}

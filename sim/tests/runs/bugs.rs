@@ -23,6 +23,7 @@ macro_rules! by_name {
 const SCENARIOS: &[(&str, fn())] = by_name![
     backups::a_chain_of_increments_restores_exactly,
     backups::a_restored_cluster_equals_its_backup,
+    backups::each_point_of_a_continuous_backup_shows_its_cut,
     connections::names_lead_to_the_wrong_nodes,
     connections::one_link_is_cut,
     connections::the_first_name_server_is_dead,

@@ -269,16 +269,17 @@ mod tests {
 
     #[test]
     fn fewer_replicas_than_wanted_excuse_no_other_risk() {
-        let judge = |what: &str, replicas| {
-            let problem = serde_json::json!({ "severity": "risk", "what": what, "under-way": "", "remedy": "" });
+        let judge = |code: &str, replicas| {
+            let problem =
+                serde_json::json!({ "code": code, "severity": "risk", "what": "", "under-way": "", "remedy": "" });
             let health = serde_json::json!({
                 "healthy": false, "stores": 3, "stores-silent": 0, "shards": 1, "shards-unavailable": 0, "shards-leaderless": 0,
                 "shards-short": 1, "replicas": 5, "problems": [problem],
             });
             judge_health(serde_json::from_value(health).unwrap(), replicas).is_some()
         };
-        let short = "1 of 1 shards have fewer than 5 replicas in service";
-        assert_eq!([judge(short, 3), judge(short, 5), judge("node2 does not answer", 3)], [false, true, true]);
+        let short = ProblemCode::FewReplicas.into();
+        assert_eq!([judge(short, 3), judge(short, 5), judge("another-risk", 3)], [false, true, true]);
     }
 
     #[test]
