@@ -142,6 +142,7 @@ pub(in crate::node) async fn drive<E: Env, M: Driven>(
         steady,
         next_tick,
         last_flushing: Instant::default(),
+        backlog_begins_by: Instant::default(),
         view: None,
         syncs,
         pace,
@@ -165,6 +166,8 @@ struct Driver<E, M: Driven, D> {
     next_tick: Instant,
     /// The last tick at which the flusher was writing.
     last_flushing: Instant,
+    /// A sync that begins by this time has the entries that piled up while the one before waited for a flush.
+    backlog_begins_by: Instant,
     /// The engine's state, if it is known. Other tasks commit only rows of [`Table::Meta`](crate::engine::Table::Meta),
     /// which no machine reads.
     view: Option<View>,
@@ -272,7 +275,12 @@ impl<E: Env, M: Driven, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
         }
         let Some(began) = self.syncs.began().filter(|began| now.since(*began) >= tick) else { return false };
         // The flush may have ended since, with this sync still queued behind its last part.
-        let is_beside_flush = self.last_flushing >= began && now.since(began) < tick * SYNC_TICKS_BESIDE_FLUSH;
+        let waits_for_flush = self.last_flushing >= began;
+        if waits_for_flush {
+            self.backlog_begins_by = now + tick;
+        }
+        let is_excused = waits_for_flush || began <= self.backlog_begins_by;
+        let is_beside_flush = is_excused && now.since(began) < tick * SYNC_TICKS_BESIDE_FLUSH;
         probe!(Commits, is_beside_flush, "a store goes on while a sync waits behind its flush");
         !is_beside_flush
     }
