@@ -22,6 +22,12 @@ impl KvMachine {
         }
         clock.low = clock.low.max(wall.map(|wall| offset(wall.earliest, time)));
         clock.high = wall.map(|wall| offset(wall.latest, time));
+        if let Some(wall) = wall {
+            let lowest = offset(wall.earliest, time);
+            let highest = offset(wall.latest, time);
+            let kept = clock.agreed.map(|agreed| agreed.max(lowest).min(highest));
+            clock.agreed = if wall.is_precise() { Some(highest) } else { kept };
+        }
         self.learn_time(time);
         Reply::Done
     }
@@ -54,9 +60,9 @@ impl KvMachine {
         self.offset_max().map(|offset| time.saturating_add_signed(offset))
     }
 
-    /// The best estimate of the Unix time in milliseconds at this time of the shard; `None` without offsets.
+    /// The best estimate of the Unix time in milliseconds at this time of the shard; `None` if the clocks have never agreed.
     pub(crate) fn unix_millis(&self, time: u64) -> Option<u64> {
-        Some(time.saturating_add_signed(self.clock?.high?))
+        Some(time.saturating_add_signed(self.clock?.agreed?))
     }
 
     /// The milliseconds by which the service time lags behind the shard's time.
@@ -119,6 +125,16 @@ mod tests {
         machine.set_clock(5000, true, Some(agreed(UNIX)));
         machine.set_clock(9000, true, Some(agreed(0)));
         assert_eq!(machine.time_at(agreed(UNIX + 60_000)), 64_000);
+    }
+
+    #[test]
+    fn the_time_of_day_follows_neither_of_two_clocks_that_disagree() {
+        for wall in [WallTime { earliest: UNIX, latest: UNIX + 3_600_000 }, WallTime { earliest: 0, latest: UNIX }] {
+            let mut machine = KvMachine::blank();
+            machine.set_clock(5000, true, Some(agreed(UNIX - 4000)));
+            machine.set_clock(9000, false, Some(wall));
+            assert_eq!(machine.unix_millis(9000), Some(UNIX));
+        }
     }
 
     #[test]

@@ -44,6 +44,9 @@ pub(super) struct ClockState {
     pub low: Option<i64>,
     /// The last offset of [`WallTime::latest`]; `None` if the leader has not heard a majority of the clocks.
     pub high: Option<i64>,
+    /// The last offset on which the clocks agreed. While they do not, it moves only as far as their bounds demand, since
+    /// either bound may be the one wrong clock.
+    pub agreed: Option<i64>,
 }
 
 pub(super) fn offset(unix_millis: u64, time: u64) -> i64 {

@@ -9,6 +9,9 @@ use crate::{
     types::{Instant, Shard, StoreId},
 };
 
+/// A clock that shows a time before the year 2020 has never been set, as on a machine that boots without a battery.
+const SET_FROM_MILLIS: u64 = 1_577_836_800_000;
+
 /// A reading of a wall clock.
 struct Reading {
     unix_millis: u64,
@@ -40,9 +43,27 @@ impl WallClocks {
         self.0.get(&store).map(|reading| reading.unix_millis + now.since(reading.at).as_millis() as u64)
     }
 
-    /// The time by the voters of `shard`; `None` unless the clocks of a majority are known.
+    /// The time by the voters of `shard`; `None` unless the clocks of a majority are known and set.
     pub fn of_voters(&self, shard: &Shard, now: Instant) -> Option<WallTime> {
-        let mut clocks: SmallVec<u64, 8> = shard.voters().filter_map(|peer| self.of_store(peer.store, now)).collect();
+        let known = shard.voters().filter_map(|peer| self.of_store(peer.store, now));
+        let mut clocks: SmallVec<u64, 8> = known.filter(|clock| *clock >= SET_FROM_MILLIS).collect();
         WallTime::of_majority(&mut clocks, shard.voters().count())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::{Epoch, KeyRange, Peer, PeerRole, ReplicaId, ShardId};
+
+    #[test]
+    fn a_clock_that_was_never_set_gives_a_shard_no_time() {
+        let voter = Peer { replica: ReplicaId(1), store: StoreId(1), role: PeerRole::Voter };
+        let shard = Shard { id: ShardId(1), range: KeyRange::all(), epoch: Epoch::FIRST, peers: vec![voter] };
+        let mut clocks = WallClocks::default();
+        clocks.hear(voter.store, 60_000, Instant(1));
+        assert_eq!(clocks.of_voters(&shard, Instant(1)), None);
+        clocks.hear(voter.store, SET_FROM_MILLIS, Instant(1));
+        assert_eq!(clocks.of_voters(&shard, Instant(1)).map(|wall| wall.earliest), Some(SET_FROM_MILLIS));
     }
 }
