@@ -64,7 +64,7 @@ pub(super) const ARCHIVES: [Archive; 8] = [
         files: include_bytes!("../../../../format6/killed.tar.gz"),
         content: Content::Values(include_str!("../../../../format6/killed.json")),
     },
-    of_three!("format11", "127.11.9", "reader", 158, "f888e7f21108c7a6"),
+    of_three!("format11", "127.11.9", "reader", 157, "794e26912309b221"),
     of_three!("format12", "127.12.9", "reader", 250, "392a7c82ff2e69d4"),
     of_three!("format13", "127.13.9", "reader", 255, "9996b04e702ed2a3"),
     of_three!("version14", "127.14.9", "heir", 5, "1844d00762ad0069"),

@@ -133,6 +133,8 @@ async fn read(program: &Program<SimEnv>) -> Result<Rows, String> {
     while let Some((key, value)) = rows.row().await.map_err(|failure| failure.to_string())? {
         found.insert(key.to_vec(), value.to_vec());
     }
+    // Its TTL of one second ends before or after this read.
+    found.remove(&b"ttl/short"[..]);
     Ok(found)
 }
 
