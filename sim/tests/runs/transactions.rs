@@ -87,7 +87,7 @@ pub fn plain_scans_meet_transactions() {
 #[ignore = "long: run by `.ci/run`"]
 fn plain_scans_meet_transactions_at_version_17() {
     let knobs = Knobs { old_builds: true, old_version: Some(ClusterVersion(17)), ..dense(5, (1, 12), secs(5)) };
-    let report = must_hold(with_stripes(knobs), Plan::empty(secs(10)));
+    let report = must_hold(with_stripes(knobs), Plan::empty(secs(20)));
     at_least(&report, "plain scans judged as one moment", 5);
     at_least(&report, "stripes scanned plainly", 5);
 }
