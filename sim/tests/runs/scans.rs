@@ -68,7 +68,7 @@ async fn repeat(
 }
 
 async fn write(sim: &Sim, until: Duration) {
-    let set = async |client: &Client<TestEnv>, number| _ = client.set(format!("busy/{number}"), "v").await.unwrap();
+    let set = async |client: &Client<TestEnv>, number| client.set(format!("busy/{number}"), "v").await.unwrap();
     repeat(sim, until, Duration::ZERO, set).await;
 }
 

@@ -196,6 +196,8 @@ pub(crate) fn check(
     Ok(Ok(locked.is_empty()))
 }
 
+type PageAndLock<T> = (Page<T>, Option<MetLock>);
+
 fn current_page<T>(
     shard: &ShardView,
     range: &KeyRange,
@@ -204,7 +206,7 @@ fn current_page<T>(
     since: Since,
     detail: ScanDetail,
     shown: impl Fn(Content) -> T,
-) -> Result<Result<(Page<T>, Option<MetLock>), Unread>, EngineError> {
+) -> Result<Result<PageAndLock<T>, Unread>, EngineError> {
     let (mut rows, mut obstacle, mut passed) = (Vec::new(), None, None);
     let mut lock = None;
     let scanned = shard.scan_for(detail, range, order, bytes_max, |key, row| {

@@ -103,11 +103,14 @@ struct Joined {
     is_one_moment: bool,
 }
 
+/// The keys and values of a part.
+type PartRows = Vec<(Bytes, Bytes)>;
+
 /// The state of a scan between its rounds.
 #[derive(Default)]
 struct Rounds {
     /// The parts that have passed their last check, by the start of their keys.
-    unchanged: BTreeMap<Vec<u8>, (Joined, Vec<(Bytes, Bytes)>)>,
+    unchanged: BTreeMap<Vec<u8>, (Joined, PartRows)>,
     lock_waits: usize,
 }
 
