@@ -140,7 +140,7 @@ impl WallClock {
         self.error_millis.load(Relaxed)
     }
 
-    /// It steps, so that it is ahead by this much.
+    /// Steps the clock, so that it is ahead of the true time by `error` milliseconds.
     pub fn set_error_millis(&self, error: i64) {
         self.error_millis.store(error, Relaxed);
     }

@@ -27,7 +27,7 @@ pub struct Checkup {
     pub certificate_left: Option<Duration>,
     /// Its remarks on itself, each with its text.
     pub notes: Vec<(Note, String)>,
-    /// Those of the unreachable addresses at which a node answers that has a new data folder, and is no store yet.
+    /// The unreachable addresses whose node has a new data directory, and has not registered its store yet.
     pub new_folders: Vec<String>,
 }
 

@@ -99,16 +99,16 @@ pub enum CutStep {
     /// Say how long it is until [`Self::PauseShared`] would be admitted. From now on the store sends other cuts to the
     /// shared one. Since [`crate::types::ClusterVersion::SAFE_DEFAULTS`], as are the next three.
     AnnounceShared,
-    /// As [`Self::Pause`], for a cut that the scans of all nodes share. A store keeps a slot for such cuts.
+    /// Pause writes for a snapshot that the scans of all nodes share. A store reserves a slot for such snapshots.
     PauseShared(Duration),
     /// Make this cut from the view and the pieces of a shared one, without a pause.
     Copy {
         /// The shared cut.
         shared: CutId,
-        /// As in [`Self::Pause`].
+        /// Whether an administrator asks, for whom a store reserves its last slot.
         is_admin: bool,
     },
-    /// As [`Self::Page`] or [`Self::ReversePage`], with empty values.
+    /// Read a page of keys with empty values, in either order.
     KeysPage {
         /// Which keys.
         range: KeyRange,
@@ -167,7 +167,7 @@ pub enum CutReply {
 /// A cut that began after a node asked for it, and that the node has to release.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SharedCut {
-    /// Its name.
+    /// The id of the snapshot.
     pub id: CutId,
     /// The pieces with the keys that the node has named, each with the address of its store.
     pub pieces: Vec<(KeyRange, String)>,

@@ -134,7 +134,7 @@ pub enum Ended {
     SecondCluster(ClusterId),
     /// Its log differs from its leader's.
     Forked(Fork),
-    /// It has joined a cluster that runs an older release.
+    /// The member has joined a cluster that runs an older release.
     OldCluster,
 }
 

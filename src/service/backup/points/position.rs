@@ -67,7 +67,8 @@ impl Position {
     /// The milliseconds by which unchanged keys have aged since `earlier`: the least advance of a shard's time. A key may
     /// have moved to another shard, and no wall clock can be trusted. `None` if either position has no times.
     pub(super) fn elapsed_since(&self, earlier: &Position) -> Option<u64> {
-        let (now, before) = (&self.revisions.times, &earlier.revisions.times);
+        let now = &self.revisions.times;
+        let before = &earlier.revisions.times;
         if now.is_empty() || before.is_empty() {
             return None;
         }

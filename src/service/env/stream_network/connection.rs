@@ -303,7 +303,8 @@ impl<E: Env> Writer<E> {
     /// Encodes `bodies`, after another hello if this node has learnt its cluster or store, or of an older build.
     fn put(&mut self, shared: &Shared<E>, peer: Identity, bodies: Vec<Body>, writes: &Writes) {
         let hello = Hello::of(&shared.identity, self.hello.channel);
-        let (ours, durable) = (hello.identity, shared.identity.durable());
+        let ours = hello.identity;
+        let durable = shared.identity.durable();
         if hello != self.hello {
             self.hello = hello;
             link::put_hello(&mut self.frames, &self.hello);

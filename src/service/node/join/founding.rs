@@ -167,7 +167,8 @@ impl<E: Env> ProphetTask<E> {
         let cluster = ClusterId(self.context.env.rng().id() >> 11);
         let founder = MemberInfo { id: ReplicaId(1), voter: true, ..own_info(&self.context) };
         let mut batch = Batch::new(engine.view());
-        let (version, settings) = (self.context.build, self.context.config.cluster.clone());
+        let version = self.context.build;
+        let settings = self.context.config.cluster.clone();
         Prophet::write_founding(cluster, &founder, version, settings, &mut batch)?;
         self.commit(engine, batch).await?;
         self.context.env.observe(&Fact::Decision(DecisionKind::Other, format!("{} founds {cluster}", founder.node)));

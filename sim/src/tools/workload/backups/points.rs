@@ -51,7 +51,7 @@ const CLOCK_STEP: i64 = 3_600_000;
 /// The points and the full backups so far.
 struct Series {
     env: SimEnv,
-    /// That of `env`.
+    /// The wall clock of the machine of `env`.
     wall_clock: WallClock,
     folders: Vec<PathBuf>,
     full_backups: Arc<Mutex<FullBackups>>,

@@ -133,7 +133,7 @@ async fn read(program: &Program<SimEnv>) -> Result<Rows, String> {
     while let Some((key, value)) = rows.row().await.map_err(|failure| failure.to_string())? {
         found.insert(key.to_vec(), value.to_vec());
     }
-    // Its TTL of one second ends before or after this read.
+    // The key `ttl/short` has a TTL of one second, which may end before or after this read.
     found.remove(&b"ttl/short"[..]);
     Ok(found)
 }
