@@ -12,7 +12,7 @@ pub mod invariant;
 pub mod log;
 pub mod planted;
 pub mod probe;
-pub mod released;
+pub mod stored;
 pub mod tagged;
 pub mod text;
 pub mod threshold;

@@ -109,7 +109,7 @@ fn look(given: &Path, prints_rows: bool) -> Result<Option<Inspection>, String> {
         return print_rows(given, None, open).map(|()| None);
     }
     print_size(&path, &engine)?;
-    if engine.is_format_raised() {
+    if engine.has_value_log() {
         let (values, bytes) = (path.with_extension("values"), BinaryBytes(engine.bytes_of_long_values()));
         println!("file      {}: {bytes} of long values, with those that were replaced lately", values.display());
     }

@@ -16,6 +16,6 @@ pub mod store;
 
 // A disk is all that the state machines see of the world.
 pub use matrixkv_base::{
-    claim, config, disk as env, invariant, log, planted, probe, released, tagged, tagged_fields, text, threshold,
-    types, wire,
+    claim, config, disk as env, invariant, log, planted, probe, stored, tagged, tagged_fields, text, threshold, types,
+    wire,
 };

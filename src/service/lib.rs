@@ -47,7 +47,7 @@ mod txn;
 mod watch;
 
 pub use matrixkv_base::{
-    buggify, claim, config, gauge, invariant, log, planted, probe, released, tagged, text, threshold, types, wire,
+    buggify, claim, config, gauge, invariant, log, planted, probe, stored, tagged, text, threshold, types, wire,
 };
 #[cfg(feature = "server")]
 pub use matrixkv_core::{admission, engine, folder_life, health, migrate, prophet, raft, restore, shard, store};

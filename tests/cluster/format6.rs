@@ -1,4 +1,4 @@
-//! Data folders of format 6 are migrated, and other formats are named. `tests/releases/format6/make.py` made the
+//! Data folders of format 6 are migrated, and other formats are named. `tests/stored/format6/make.py` made the
 //! folders with the release of that format.
 
 use std::{
@@ -26,7 +26,7 @@ use crate::support::{Folder, Node, Plan, asked, done, signal, within};
 const STRIDE: usize = 8 + 4096;
 
 fn fixture(file: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/releases/format6").join(file)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/stored/format6").join(file)
 }
 
 /// The four nodes of a fixture, whose addresses begin with `net`. Their files differ in a setting of the cluster.

@@ -13,8 +13,8 @@ mod instructions;
 mod planted;
 mod prophet;
 mod raft_messages;
-mod released;
 mod restore;
 mod schedule;
 #[path = "../support/skipped.rs"]
 mod skipped;
+mod stored;

@@ -21,7 +21,7 @@ fn texts() -> Vec<(PathBuf, String)> {
             let path = folder.join(entry.file_name());
             if entry.file_type().unwrap().is_dir() {
                 let is_ours = FOLDERS.iter().any(|top| path.starts_with(top)) && !path.ends_with("target");
-                if is_ours && path != Path::new("tests/releases") {
+                if is_ours && path != Path::new("tests/releases") && path != Path::new("tests/stored") {
                     folders.push(path);
                 }
             } else if let Ok(text) = fs::read_to_string(entry.path()) {

@@ -7,7 +7,7 @@ mod docs;
 mod invariants;
 mod planted;
 mod reads;
-mod released;
+mod stored;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -70,7 +70,7 @@ const LAYERS: [(&str, &[&str]); 7] = [
             "config",
             "wire",
             "disk",
-            "released",
+            "stored",
         ],
     ),
     (
@@ -104,7 +104,7 @@ const LAYERS: [(&str, &[&str]); 7] = [
             "text",
             "config",
             "wire",
-            "released",
+            "stored",
             "health",
             "metrics",
             "env",

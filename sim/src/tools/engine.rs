@@ -275,12 +275,7 @@ impl Victim {
     fn upkeep(&mut self, engine: &Engine, shrinking: &mut Option<Shrinking>) -> Result<(), EngineError> {
         let disk = self.disk.mount();
         if self.may_raise && self.random.chance(0.05) {
-            match engine.is_format_raised() {
-                false => engine.raise_format(&disk, &path())?,
-                true if !engine.allows_heads() => engine.allow_heads(&disk, &path())?,
-                true if !engine.allows_index() => engine.allow_index(&disk, &path())?,
-                true => engine.allow_lasting_heads(&disk, &path())?,
-            }
+            engine.raise_format(&disk, &path())?;
         }
         if engine.must_index() && self.random.chance(0.5) {
             engine.index_part()?;
@@ -308,7 +303,7 @@ impl Victim {
             if self.random.chance(0.3) {
                 after.remove(&key);
                 batch.delete(Table::Data, key);
-            } else if let Some(row) = after.get_mut(&key).filter(|_| engine.allows_heads() && self.random.chance(0.15))
+            } else if let Some(row) = after.get_mut(&key).filter(|_| engine.has_value_log() && self.random.chance(0.15))
             {
                 const LOCK: &[u8] = b"lock";
                 if row.starts_with(LOCK) {
@@ -324,7 +319,7 @@ impl Victim {
                 let byte = self.random.below(512).saturating_sub(256) as u8;
                 let bytes_max = if self.may_raise && self.random.chance(0.3) { 40 } else { self.value_bytes_max };
                 let mut value = vec![byte; self.random.below(bytes_max) as usize];
-                if engine.is_format_raised() && self.random.chance(0.1) {
+                if engine.has_value_log() && self.random.chance(0.1) {
                     // The beginning of a place of a long value.
                     value.splice(..0, [0xff, 0]);
                 }

@@ -49,6 +49,14 @@ struct Cost {
     waits_of_readers: u64,
 }
 
+/// A disk with an empty file of the layout that a store has.
+pub fn store_disk() -> SimDisk {
+    let disk = powered(1, Trace::new());
+    let engine = Engine::open_with(&disk.mount(), &path(), &sizes()).unwrap();
+    engine.raise_format(&disk.mount(), &path()).unwrap();
+    disk
+}
+
 pub struct Node {
     pub disk: SimDisk,
     pub engine: Engine,
@@ -71,7 +79,6 @@ impl Node {
     fn open(disk: SimDisk, incarnation: u64, voters: u64, cached_pages: usize) -> Node {
         disk.set_page_cache(cached_pages, Duration::ZERO);
         let engine = Engine::open_with(&disk.mount(), &path(), &sizes()).unwrap();
-        engine.allow_heads(&disk.mount(), &path()).unwrap();
         let config = StoreConfig::new(&Config::default(), Config::default().cluster);
         let mut store = Store::open(StoreId(1), Incarnation(incarnation), config, Rng::new(1), &engine.view()).unwrap();
         store.use_readers();
@@ -92,8 +99,8 @@ impl Node {
         node
     }
 
-    fn filled() -> Node {
-        let mut node = Node::start(powered(1, Trace::new()), 1);
+    fn filled(disk: SimDisk) -> Node {
+        let mut node = Node::start(disk, 1);
         let mut numbers: Vec<_> = (0..KEYS).collect();
         numbers.sort_by_key(|number| key(*number));
         for numbers in numbers.chunks(500) {
@@ -180,7 +187,7 @@ impl Node {
 
 #[test]
 fn no_turn_waits_for_cold_rows_and_bulk_work_reads_many_at_once() {
-    let mut node = Node::filled();
+    let mut node = Node::filled(store_disk());
     node.judge("gets", 1, |node| {
         for (number, answer) in (0..).zip(node.ask((0..1000).map(|number| Op::get(key(number))))) {
             assert_matches!(answer, Answer::Found(Some(found), _) if found.value == value(number));
@@ -258,7 +265,8 @@ fn no_turn_waits_for_cold_rows_and_bulk_work_reads_many_at_once() {
 #[test]
 fn an_election_reads_only_the_rows_with_locks_and_ttls() {
     const TTLS: u64 = 5;
-    let mut node = Node::filled();
+    // A new file has the plain layout, without an index.
+    let mut node = Node::filled(powered(1, Trace::new()));
     let expiring = |number| Write { ttl: Ttl::Millis(60_000), ..Write::plain(key(number), Edit::Put(value(1))) };
     node.ask((0..TTLS).map(|number| Op::Write(expiring(number))));
     // These take the rows with TTLs into the tree.
@@ -267,7 +275,7 @@ fn an_election_reads_only_the_rows_with_locks_and_ttls() {
     }
     let node = node.restart();
     let without_index = node.cost.pages;
-    node.engine.allow_index(&node.disk.mount(), &path()).unwrap();
+    node.engine.raise_format(&node.disk.mount(), &path()).unwrap();
     while node.engine.must_index() {
         node.engine.index_part().unwrap();
     }
@@ -285,7 +293,7 @@ fn an_election_reads_only_the_rows_with_locks_and_ttls() {
 #[test]
 fn an_election_does_not_wait_for_the_long_values_of_rows_with_write_ids() {
     const ROWS: u64 = 800;
-    let mut node = Node::start(powered(1, Trace::new()), 1);
+    let mut node = Node::start(store_disk(), 1);
     let put = |number| {
         let write = Write::plain(key(number), Edit::Put(vec![0; 16 << 10].into()));
         Op::Write(Write { ttl: Ttl::Millis(600_000), ..write }.once(b"id"))
@@ -307,7 +315,7 @@ fn an_election_does_not_wait_for_the_long_values_of_rows_with_write_ids() {
 #[test]
 fn a_split_whose_slices_exceed_the_cache_does_not_prefetch_one_for_each_row() {
     const ROWS: u64 = 4000;
-    let mut node = Node::start(powered(1, Trace::new()), 1);
+    let mut node = Node::start(store_disk(), 1);
     let put = |number| Op::Write(Write::plain(key(number), Edit::Put(vec![0; 1000].into())).once(b"id"));
     for first in (0..ROWS).step_by(500) {
         node.ask((first..first + 500).map(put));
@@ -323,7 +331,7 @@ fn a_split_whose_slices_exceed_the_cache_does_not_prefetch_one_for_each_row() {
 /// A local read needs no leader, so it can reach a candidate, or a follower in the turn in which that campaigns.
 #[test]
 fn a_candidate_refuses_a_local_read_of_a_cold_row_and_stays_in_service() {
-    let mut node = Node::open(powered(1, Trace::new()), 1, 3, CACHED_PAGES);
+    let mut node = Node::open(store_disk(), 1, 3, CACHED_PAGES);
     overwrite(&node.engine, &node.disk, (0..KEYS).collect());
     let mut refused = 0;
     for number in KEYS..KEYS + 10 * Config::default().raft.election_timeout_ticks as u64 {
@@ -356,7 +364,7 @@ fn filled_engine(sizes: &Sizes) -> (SimDisk, Engine) {
     let disk = powered(1, Trace::new());
     disk.set_page_cache(CACHED_PAGES, Duration::ZERO);
     let engine = Engine::open_with(&disk.mount(), &path(), sizes).unwrap();
-    engine.allow_index(&disk.mount(), &path()).unwrap();
+    engine.raise_format(&disk.mount(), &path()).unwrap();
     let mut numbers: Vec<_> = (0..2 * KEYS).collect();
     numbers.sort_by_key(|number| key(*number));
     overwrite(&engine, &disk, numbers);

@@ -17,7 +17,7 @@ use matrixkv_sim::{
     env::{SimDisk, Trace},
 };
 
-use crate::cold::Node;
+use crate::cold::{Node, store_disk};
 
 const ROWS: u64 = 40_000;
 const ROW_BYTES: u64 = 256;
@@ -28,7 +28,7 @@ fn key(number: u64) -> Bytes {
 
 fn open(disk: &SimDisk, sizes: &Sizes) -> Engine {
     let engine = Engine::open_with(&disk.mount(), &path(), sizes).unwrap();
-    engine.allow_lasting_heads(&disk.mount(), &path()).unwrap();
+    engine.raise_format(&disk.mount(), &path()).unwrap();
     engine
 }
 
@@ -131,7 +131,7 @@ fn scan(node: &mut Node, range: KeyRange, order: Order, rows_max: u32) -> Vec<By
 #[test]
 fn the_head_of_a_queue_costs_the_same_behind_many_finished_jobs() {
     for order in [Order::Ascending, Order::Descending] {
-        let mut node = Node::start(powered(1, Trace::new()), 1);
+        let mut node = Node::start(store_disk(), 1);
         let job = |nth: u64| key(if order == Order::Ascending { nth } else { 1_000_000 - nth });
         let add = |nth: u64| with_id(job(nth), Edit::Put("job".into()), nth);
         node.ask((0..100).map(add));
@@ -153,7 +153,7 @@ fn the_head_of_a_queue_costs_the_same_behind_many_finished_jobs() {
 #[test]
 fn scans_that_seek_past_gaps_miss_no_row() {
     threshold::set([("gap-rows".into(), 1), ("gaps".into(), 4)].into());
-    let mut node = Node::start(powered(1, Trace::new()), 1);
+    let mut node = Node::start(store_disk(), 1);
     let (mut rng, mut live) = (Rng::new(1), BTreeMap::new());
     for id in 0..3000 {
         let own = key(rng.below(40));
@@ -172,8 +172,7 @@ fn scans_that_seek_past_gaps_miss_no_row() {
 
 #[test]
 fn a_new_ttl_writes_no_long_value_and_other_replicas_can_still_repair_it() {
-    let mut node = Node::start(powered(1, Trace::new()), 1);
-    node.engine.allow_lasting_heads(&node.disk.mount(), &path()).unwrap();
+    let mut node = Node::start(store_disk(), 1);
     let value = Bytes::from(vec![7; 50_000]);
     node.ask([Op::set(key(1), value.clone())]);
     let first = node.engine.view().get(Table::Data, &key(1)).unwrap().unwrap();

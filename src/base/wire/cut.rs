@@ -67,8 +67,7 @@ pub enum CutStep {
     Effects(LockOwner),
     /// Go on, and give up the view.
     End,
-    /// As [`Self::Page`], descending. The page has no rows if the range reaches beyond the piece. Since
-    /// [`crate::types::ClusterVersion::REVERSE_SCANS`].
+    /// As [`Self::Page`], descending. The page has no rows if the range reaches beyond the piece.
     ReversePage {
         /// Which keys.
         range: KeyRange,
@@ -77,8 +76,7 @@ pub enum CutStep {
         /// Bytes of keys and values at the most, about.
         bytes_max: u32,
     },
-    /// Name the revisions and the locked keys of the pieces, and keep the keys of all further changes. Since
-    /// [`crate::types::ClusterVersion::POINTS`], as are the next three.
+    /// Name the revisions and the locked keys of the pieces, and keep the keys of all further changes.
     Revisions,
     /// Name the keys of one piece that have changed after a revision, up to the cut.
     ChangedKeys {
@@ -146,7 +144,7 @@ pub enum CutReply {
     Later(String),
     /// The store does not have this cut, or not these keys in it.
     Over,
-    /// The page needs a value that no replica can read. Since [`crate::types::ClusterVersion::CAUSES`].
+    /// The page needs a value that no replica can read.
     Lost(String),
     /// To [`CutStep::Revisions`].
     Revisions(StoreId, Incarnation, Vec<PieceRevision>),

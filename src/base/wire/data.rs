@@ -1,5 +1,5 @@
 //! Requests to a shard and their answers. One key has one [`Read`] and one [`Write`], and their [`Answer`] goes
-//! unchanged from the shard to the caller of the router. `legacy` has the encodings.
+//! unchanged from the shard to the caller of the router. `encoding` has the encodings.
 
 use std::{sync::Arc, time::Duration};
 
@@ -26,7 +26,7 @@ pub enum Op {
         bytes_max: u32,
         /// The part of each row that the page has.
         detail: ScanDetail,
-        /// A descending scan needs [`crate::types::ClusterVersion::REVERSE_SCANS`]. It too goes to the shard of the
+        /// A descending scan also goes to the shard of the
         /// range's start. If the range reaches beyond that shard, the answer is [`RangeAnswer::Next`] with its end.
         order: Order,
         /// Whether a page of rows or keys comes as [`RangeAnswer::Part`], so that it can be checked later. It needs
@@ -48,7 +48,7 @@ pub enum Op {
     Split {
         /// The key.
         key: Bytes,
-        /// Whether Prophet never merges the two parts. False needs [`crate::types::ClusterVersion::BULK`].
+        /// Whether Prophet never merges the two parts.
         pins: bool,
     },
     /// A request of a transaction.
@@ -57,8 +57,8 @@ pub enum Op {
     Range(Box<RangeOp>),
 }
 
-/// The part of each row that a scan returns. Those without values need [`crate::types::ClusterVersion::BULK`], and
-/// their pages have as many rows as the limit of bytes has room for keys.
+/// The part of each row that a scan returns. Without values,
+/// a page has as many rows as the limit of bytes has room for keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ScanDetail {
     /// Keys and values.
@@ -67,8 +67,7 @@ pub enum ScanDetail {
     Keys,
     /// [`Answer::Counted`].
     Count,
-    /// [`Answer::Counted`] with the bytes of the stored rows in place of their number. It waits for no lock. Since
-    /// [`crate::types::ClusterVersion::ETCD_FIGURES`].
+    /// [`Answer::Counted`] with the bytes of the stored rows in place of their number. It waits for no lock.
     Size,
     /// Keys, each with an encoded [`TimedValue`]. Only a leader answers. Since
     /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
@@ -195,8 +194,8 @@ impl Op {
     pub fn followers_answer_since(&self) -> Option<ClusterVersion> {
         match self {
             Op::Scan { detail: ScanDetail::Timed, .. } => None,
-            Op::Read(_) | Op::Scan { .. } => Some(ClusterVersion::FOLLOWER_READS),
-            Op::Txn(op) if matches!(**op, TxnOp::Look(_)) => Some(ClusterVersion::FOLLOWER_LOOKS),
+            Op::Read(_) | Op::Scan { .. } => Some(ClusterVersion::OLDEST),
+            Op::Txn(op) if matches!(**op, TxnOp::Look(_)) => Some(ClusterVersion::OLDEST),
             Op::Range(op) if matches!(**op, RangeOp::Check(_)) => Some(ClusterVersion::SAFE_DEFAULTS),
             _ => None,
         }

@@ -1,5 +1,4 @@
-//! Requests that concern a range of keys, or the boundary between two shards. Since
-//! [`crate::types::ClusterVersion::RANGES`].
+//! Requests that concern a range of keys, or the boundary between two shards.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

@@ -161,10 +161,7 @@ pub enum TxnOp {
 }
 
 impl TxnOp {
-    /// The first version of a cluster whose nodes know [`TxnOp::Commit`].
-    pub const COMMIT_SINCE: ClusterVersion = ClusterVersion::RANGES;
-
-    /// The first version of a cluster whose nodes know it.
+    /// The first version of a cluster whose nodes know it, from [`ClusterVersion::OLDEST`] on.
     pub fn since(&self) -> ClusterVersion {
         match self {
             TxnOp::LookWithTime(_) => ClusterVersion::SAFE_DEFAULTS,
@@ -174,39 +171,7 @@ impl TxnOp {
             TxnOp::Run(_, Some(id)) | TxnOp::Lock(Take { write_id: Some((_, id)), .. }) if id.has_name() => {
                 ClusterVersion::SAFE_DEFAULTS
             }
-            TxnOp::Run(_, Some(id)) | TxnOp::Lock(Take { write_id: Some((_, id)), .. }) if id.may_spill() => {
-                ClusterVersion::ID_BUCKETS
-            }
-            TxnOp::Run(_, Some(id)) | TxnOp::Lock(Take { write_id: Some((_, id)), .. })
-                if id.user_of_key().is_some() =>
-            {
-                ClusterVersion::USER_WRITE_IDS
-            }
-            TxnOp::Run(_, Some(id)) if id.keeps_results() => ClusterVersion::REPLAYS,
-            TxnOp::Decide(_, keys)
-                if keys.iter().flat_map(|(_, effect)| effect).any(|effect| effect.remember.replay().is_some()) =>
-            {
-                ClusterVersion::REPLAYS
-            }
-            TxnOp::Run(_, Some(id)) | TxnOp::Lock(Take { write_id: Some((_, id)), .. }) if id.sequence().is_some() => {
-                ClusterVersion::SESSIONS
-            }
-            TxnOp::Inquire(..) => ClusterVersion::SESSIONS,
-            TxnOp::RunSteps(_) => ClusterVersion::STEPS,
-            TxnOp::SettleMany(_) => ClusterVersion::SHARED_ENDS,
-            TxnOp::Commit(.., locked)
-                if locked.first().is_some_and(|(first, _)| self.keys().any(|key| key > first)) =>
-            {
-                ClusterVersion::HOT_KEYS
-            }
-            TxnOp::Commit(..) => TxnOp::COMMIT_SINCE,
-            TxnOp::Run(..)
-            | TxnOp::Look(_)
-            | TxnOp::Lock(_)
-            | TxnOp::Decide(..)
-            | TxnOp::Settle(..)
-            | TxnOp::Resolve(_)
-            | TxnOp::Forget(_) => ClusterVersion::TRANSACTIONS,
+            _ => ClusterVersion::OLDEST,
         }
     }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::Caller;
 use crate::{
     planted,
-    released::saved_versions::{SavedRefusal, SavedVersions},
+    stored::saved_versions::{SavedRefusal, SavedVersions},
     types::{FolderVersion, Incarnation, NodeToken},
 };
 

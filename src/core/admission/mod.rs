@@ -19,7 +19,7 @@ mod versions;
 
 use std::{collections::BTreeMap, time::Duration};
 
-pub use crate::released::saved_versions::SavedVersions;
+pub use crate::stored::saved_versions::SavedVersions;
 pub use memory::Refusal;
 pub use versions::{append, holds};
 
@@ -27,7 +27,7 @@ use self::memory::Memory;
 use crate::{
     log, planted,
     probe::probe,
-    released::greeting::{Greeting, challenge_me, challenge_of, proof},
+    stored::greeting::{Greeting, challenge_me, challenge_of, proof},
     types::{CallId, FolderVersion, Incarnation, Instant, NodeToken, StoreId},
     wire::{Body, Response},
 };

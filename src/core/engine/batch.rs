@@ -158,13 +158,13 @@ impl Batch {
 
     /// As [`Self::put`], for a row that does not exist. If it is removed before the next flush, redb never hears of it.
     pub fn put_new(&mut self, table: Table, key: &[u8], value: Bytes) {
-        self.change(table, Key::marked(key, self.view.is_format_raised()), Some(value));
+        self.change(table, Key::marked(key, self.view.has_value_log()), Some(value));
     }
 
     /// The next rows come from a command in the entry with this [`log_key`](super::log_key), which has `behind` bytes
     /// after the command. The journal does not repeat a value that it finds there.
     pub fn applies(&mut self, entry: [u8; 16], behind: usize) {
-        self.command = self.view.is_format_raised().then_some(Source { entry, behind: behind as u32 });
+        self.command = self.view.has_value_log().then_some(Source { entry, behind: behind as u32 });
         self.later_bytes = 0;
     }
 
@@ -185,12 +185,12 @@ impl Batch {
     /// Writes a row of [`Table::Data`] whose last `value_bytes` are those of the present row. They are not written
     /// again, but reads cost more until the next change of the row, such as [`Self::put_back`].
     pub fn put_head(&mut self, key: &[u8], row: Bytes, value_bytes: usize) {
-        if value_bytes < heads::VALUE_BYTES_MIN.get() || !self.view.allows_heads() {
+        if value_bytes < heads::VALUE_BYTES_MIN.get() || !self.view.has_full_layout() {
             self.change(Table::Data, Key::new(key), Some(row));
             return;
         }
         let is_new = !self.may_have_head(key);
-        let hash = self.view.allows_lasting_heads().then(|| row_hash(key, &row));
+        let hash = row_hash(key, &row);
         self.change(Table::Heads, Key::marked(key, is_new), Some(NewHead::split_off(&row, value_bytes, hash)));
         self.may_have_heads = true;
     }
@@ -202,7 +202,7 @@ impl Batch {
         // pointers have all of it.
         let is_short = |row_bytes: usize| row_bytes <= value_bytes + START_BYTES;
         let are_short = is_short(row.len()) && stored.as_ref().is_some_and(|stored| is_short(stored.bytes()));
-        if are_short && self.view.allows_lasting_heads() && !is_same(stored, key, &row) {
+        if are_short && self.view.has_full_layout() && !is_same(stored, key, &row) {
             probe!(Engine, "a row gets a new head that lasts, and keeps its long value");
             self.put_head(key, row, value_bytes);
         } else {

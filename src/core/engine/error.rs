@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 
-use super::{FORMAT_VERSION, MIGRATED_FORMAT, PLAIN_FORMAT, Table};
+use super::{FORMAT_VERSION, PLAIN_FORMAT, Table, old_layout};
 use crate::{
     env::{DAMAGED, ReadFault, Zeroed},
     types::{ShardId, brief},
@@ -66,7 +66,7 @@ pub struct Miss {
 /// The advice for an administrator whose folder has the format `found`.
 fn remedy(found: u64) -> &'static str {
     match found {
-        MIGRATED_FORMAT => "A node of this build migrates the folder when it starts; stop all older nodes first",
+        old_layout::FORMAT => "A node of this build migrates the folder when it starts; stop all older nodes first",
         FORMAT_VERSION.. => "A newer build wrote the folder; use that build or a later one",
         _ => {
             "No release wrote this format, and it cannot be migrated. Start the build that wrote it, read the keys with \

@@ -33,10 +33,9 @@ pub(super) struct NewHead<'a> {
 
 impl NewHead<'_> {
     /// The head of `row`, which ends in a value of `value_bytes`.
-    pub fn split_off(row: &[u8], value_bytes: usize, hash: Option<u64>) -> Bytes {
-        let length = value_bytes as u32 | if hash.is_some() { HAS_HASH } else { 0 };
-        let hash = hash.map(u64::to_le_bytes);
-        [&length.to_le_bytes(), hash.as_slice().as_flattened(), &row[..row.len() - value_bytes]].concat().into()
+    pub fn split_off(row: &[u8], value_bytes: usize, hash: u64) -> Bytes {
+        let length = value_bytes as u32 | HAS_HASH;
+        [&length.to_le_bytes()[..], &hash.to_le_bytes(), &row[..row.len() - value_bytes]].concat().into()
     }
 
     pub fn parse(stored: &[u8]) -> Option<NewHead<'_>> {

@@ -20,8 +20,6 @@
 
 mod batch;
 mod error;
-#[doc(hidden)]
-pub mod format6;
 mod gaps;
 mod handle;
 mod heads;
@@ -29,6 +27,7 @@ mod health;
 mod key;
 mod memtable;
 mod numbers;
+pub(crate) mod old_layout;
 mod patience;
 mod prefetch;
 mod reclaim;
@@ -64,23 +63,13 @@ pub use view::{View, rows_scanned};
 
 use self::tree::files::CACHE_BYTES;
 
-/// The newest version of rows and files. An engine opens all from 11 on; a node migrates [`format6`] first.
+/// The format of a store's file. It has the *full* layout: a value log, a table of heads, and an index of the rows with
+/// locks and TTLs. The engine also opens the formats between [`PLAIN_FORMAT`] and this one, which lack some of these
+/// parts until [`Engine::raise_format`] adds them.
 pub const FORMAT_VERSION: u64 = 15;
 
-/// The format of a file until [`Engine::allow_lasting_heads`]: rows with locks and TTLs have an index.
-const INDEX_FORMAT: u64 = 14;
-
-/// The format of a file until [`Engine::allow_index`]: locks have a table of their own.
-const HEADS_FORMAT: u64 = 13;
-
-/// The format of a file until [`Engine::allow_heads`]: long values have a file of their own.
-const VALUES_FORMAT: u64 = 12;
-
-/// The format of a file until [`Engine::raise_format`]: all rows are in redb's tables.
+/// The format of Prophet's file and of every new file. It has the *plain* layout: all rows are in redb's tables.
 const PLAIN_FORMAT: u64 = 11;
-
-/// The format that [`format6`] migrates.
-const MIGRATED_FORMAT: u64 = 6;
 
 /// Bytes of a segment of the journal, unless another number is asked for.
 const SEGMENT_BYTES: usize = 1 << 20;

@@ -50,16 +50,12 @@ impl View {
         self.0.layers.len()
     }
 
-    pub(super) fn is_format_raised(&self) -> bool {
+    pub(super) fn has_value_log(&self) -> bool {
         self.0.tables.values.is_some()
     }
 
-    pub(super) fn allows_heads(&self) -> bool {
-        self.0.tables.heads.is_some()
-    }
-
-    pub(super) fn allows_lasting_heads(&self) -> bool {
-        self.0.tables.allows_lasting_heads
+    pub(super) fn has_full_layout(&self) -> bool {
+        self.0.tables.has_full_layout
     }
 
     /// Whether a new view would let scans seek past more rows, even without a commit.

@@ -3,7 +3,7 @@
 //!
 //! A migration calls no other node, since a copy of a data directory must not call its original. Its steps are:
 //! 1. [`check_start`] refuses options that cannot work, before anything is changed.
-//! 2. A directory of [`format6`](crate::engine::format6) is copied to today's format.
+//! 2. A directory of [`format6`] is copied to today's format.
 //! 3. The node's record gets the [`raised`] version, so that older builds refuse the directory, and the node acts on it.
 //! 4. [`raise_format`] brings the store's file to today's format.
 //! 5. Prophet's leader serves nothing until it has committed the [`raised_stores`] and the new version. So earlier
@@ -18,10 +18,12 @@
 //!   (test `a_migrated_node_sends_a_hello_that_older_builds_refuse`);
 //! - a store that does not return holds nothing back (test `an_old_cluster_gets_the_oldest_version_without_its_stores`).
 
+pub mod format6;
+
 use std::path::Path;
 
 use crate::{
-    config::{ClusterSettings, Config, MERGE_AFTER_IF_MISSING, SPLIT_LOAD_IF_MISSING},
+    config::Config,
     engine::{Engine, EngineError},
     env::{Disk, ReadFault},
     types::{ClusterVersion, FULL_STOP, ShardId},
@@ -76,7 +78,7 @@ pub fn check_start(config: &Config, version: ClusterVersion, is_restore: bool) -
 /// Brings the store's file at `path` to today's format. A new file takes the same way. It blocks: call it through
 /// [`Disk::offload`].
 pub fn raise_format<D: Disk>(engine: &Engine, disk: &D, path: &Path) -> Result<(), EngineError> {
-    engine.allow_lasting_heads(disk, path)
+    engine.raise_format(disk, path)
 }
 
 /// Whether one of the `stores` that a node knows may still run an older build. That build would quarantine its replicas
@@ -99,17 +101,6 @@ pub fn raised_stores<'a>(stores: impl IntoIterator<Item = &'a StoreInfo>) -> Vec
 /// a command with its old build, and another one applies it now. Both must come to the same counter.
 pub fn stamps_policy(version: ClusterVersion) -> bool {
     version >= POLICY_STAMPS
-}
-
-/// The first settings of a member of Prophet whose file has format 6. That release had no row for them, so they are those
-/// of the node's configuration. Later keys get the values of a row that lacks them.
-pub fn format6_settings(configured: &ClusterSettings) -> ClusterSettings {
-    let mut settings = configured.clone();
-    settings.merge_after = MERGE_AFTER_IF_MISSING;
-    settings.split_load = SPLIT_LOAD_IF_MISSING;
-    settings.avoid_leaders = Default::default();
-    settings.prefer_leaders = Default::default();
-    settings
 }
 
 /// Reads a line of the file `store.damaged` from before release 0.1.7, which has only the words of an error. Gives its

@@ -19,7 +19,8 @@ use raft::{
 
 use super::GroupRow;
 use crate::{
-    engine::{Batch, EngineError, Table, View, entry_key, format6, group_key, log_key, shard_key},
+    engine::{Batch, EngineError, Table, View, entry_key, group_key, log_key, shard_key},
+    migrate::format6,
     planted,
     probe::probe,
     types::{ReplicaId, ShardId},

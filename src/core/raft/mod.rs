@@ -78,7 +78,7 @@ pub trait Machine: Sized + Send + 'static {
     }
 
     /// Applies an encoded command that a build of data format 6 has logged. The state afterwards is that of a replica
-    /// which applied it before its migration, see [`crate::engine::format6`].
+    /// which applied it before its migration, see [`crate::migrate::format6`].
     fn apply_format6(&mut self, command: &[u8], batch: &mut Batch) -> Result<Self::Reply, EngineError> {
         self.apply(crate::wire::decode(command)?, batch)
     }

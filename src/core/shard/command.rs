@@ -1,4 +1,4 @@
-//! The commands in a shard's log, and their results. `legacy` has the encoding of commands.
+//! The commands in a shard's log, and their results. `encoding` has the encoding of commands.
 
 use std::sync::Arc;
 

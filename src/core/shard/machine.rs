@@ -4,9 +4,10 @@ use std::sync::Arc;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Command, Event, KvMachine, Reply, Sums, legacy};
+use super::{Command, Event, KvMachine, Reply, Sums, encoding};
 use crate::{
-    engine::{Batch, EngineError, Table, View, format6},
+    engine::{Batch, EngineError, Table, View},
+    migrate::format6,
     planted,
     raft::{Machine, MemberChange, RowUse},
     types::{Epoch, KeyRange, Peer, ReplicaId, RowChange, Shard},
@@ -62,7 +63,7 @@ impl Machine for KvMachine {
 
     #[inline]
     fn claim(&self, command: &[u8]) -> Option<Shard> {
-        if !legacy::is_absorb(command) {
+        if !encoding::is_absorb(command) {
             return None;
         }
         let Command::Absorb { right, .. } = decode(command).ok()? else { return None };

@@ -8,7 +8,7 @@ use super::{
     sessions::{SessionTable, Sessions},
 };
 use crate::{
-    released::shard_row::{InUse, ShardRow},
+    stored::shard_row::{InUse, ShardRow},
     tagged::Tagged,
     wire::CodecError,
 };

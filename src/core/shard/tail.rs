@@ -1,4 +1,4 @@
-//! The part of a machine that only commands of [`crate::types::ClusterVersion::RANGES`] create. Without it the row of a
+//! The part of a machine that only merges, pinned boundaries and range deletions create. Without it the row of a
 //! machine is that of older builds, so these apply the older commands alike.
 
 use serde::{Deserialize, Serialize};

@@ -13,7 +13,6 @@ use crate::{
     engine::{BadRead, EngineError},
     probe::probe,
     raft::Group,
-    released::sentences::VALUE_LOST,
     shard::needs_old_value,
     types::{KeyRange, ShardId, brief},
     wire::{DiskReply, DiskReport, Fate, Op, Refusal, RefusalCause, ReplicaHashes, TxnOp},
@@ -79,7 +78,8 @@ impl Damage {
                 } else {
                     "`matrixkv ctl verify --delete-lost`"
                 };
-                Refusal::new(RefusalCause::Lost, format!("the value of the key \"{name}\" {VALUE_LOST}; {remedy}"))
+                let why = format!("the value of the key \"{name}\" is damaged on all its replicas; {remedy}");
+                Refusal::new(RefusalCause::Lost, why)
             }
         }
     }

@@ -208,11 +208,6 @@ impl Store {
         self.cluster_version = self.cluster_version.max(version);
     }
 
-    /// Whether all nodes know pinned boundaries.
-    fn can_pin(&self) -> bool {
-        self.cluster_version >= ClusterVersion::OLDEST
-    }
-
     /// No simulator checks the facts of this store, so it need not report those of each request.
     pub fn omit_proofs(&mut self) {
         self.has_observer = false;

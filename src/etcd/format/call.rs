@@ -48,16 +48,16 @@ pub(crate) enum Command {
     /// A transaction that stands for a single put. It differs only in the order of its errors.
     #[prost(message, tag = 12)]
     Put(TxnRequest),
-    /// From a successor to the sequencer with this name. Since [`matrixkv_base::types::ClusterVersion::ETCD_MOVES`].
+    /// From a successor to the sequencer with this name.
     #[prost(uint64, tag = 13)]
     Resign(u64),
-    /// To any node: the number of its watchers. Since [`matrixkv_base::types::ClusterVersion::ETCD_FIGURES`].
+    /// To any node: the number of its watchers.
     #[prost(message, tag = 14)]
     Watchers(Empty),
-    /// Since [`matrixkv_base::types::ClusterVersion::ETCD_BATCHES`].
+    /// Several forwarded writes in one call.
     #[prost(message, tag = 15)]
     Writes(Writes),
-    /// To any node: start [the repair](crate::mvcc::restore). Since [`matrixkv_base::types::ClusterVersion::RESTORES`].
+    /// To any node: start [the repair](crate::mvcc::restore).
     #[prost(message, tag = 16)]
     Repair(Empty),
     /// Since [`matrixkv_base::types::ClusterVersion::SAFE_DEFAULTS`].

@@ -27,7 +27,6 @@ use crate::{
         export,
         rows::{escape, unescape},
     },
-    released::sentences,
     types::Instant,
 };
 
@@ -79,12 +78,11 @@ impl From<RequestError> for Trouble {
 
 /// The JSON of `answer`, if it has succeeded.
 pub(super) fn accepted<T: DeserializeOwned>(answer: &Answer) -> Result<T, Trouble> {
-    // An older node says so only in words.
-    let code = || Refused::of(answer).and_then(|refused| refused.code);
-    let is_lost = |why: &str| code().as_deref() == Some(ErrorCode::ValueLost.into()) || sentences::is_value_lost(why);
+    let is_lost =
+        || Refused::of(answer).and_then(|refused| refused.code).as_deref() == Some(ErrorCode::ValueLost.into());
     parse(answer).map_err(|why| match answer.status {
         401 | 403 => Trouble::Denied(why),
-        _ if is_lost(&why) => Trouble::Lost(why),
+        _ if is_lost() => Trouble::Lost(why),
         _ => Trouble::Nodes(why),
     })
 }

@@ -9,7 +9,7 @@ use crate::{
     config::ClusterSettings,
     env::Channel,
     log,
-    released::saved_versions::SavedVersions,
+    stored::saved_versions::SavedVersions,
     types::{ClusterVersion, NodeToken, ShardRoute, StoreId},
     wire::{MemberInfo, StoreInfo, StoreOrders},
 };

@@ -126,7 +126,7 @@ impl<E: Env> Transactions<E> {
             check(&program, &uses)?;
             let ends = uses.first().zip(uses.last());
             let committing_shard = || {
-                let shards = self.router.knows(TxnOp::COMMIT_SINCE).then(|| self.router.by_shard(&uses))?;
+                let shards = self.router.by_shard(&uses);
                 let may_be_any = !matches!(length, Length::Long) && self.router.knows(ClusterVersion::HOT_KEYS);
                 match &shards[..] {
                     [] | [_] => None,

@@ -1,5 +1,5 @@
 //! Today's build serves the requests, commands, configurations and programs that the manual of the last release shows,
-//! and opens the data of every release. The files are in `tests/releases/`.
+//! and opens the data of every release. The files are in `tests/releases/` and `tests/stored/`.
 
 #[path = "../../releases/39e3a0cc/client.rs"]
 mod client;
@@ -43,6 +43,11 @@ const RELEASED_PROTOCOL: u32 = 0x100 | matrixkv::wire::VERSION as u32;
 
 fn file(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/releases").join(name)
+}
+
+/// A file of the data that a release has stored.
+fn stored(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/stored").join(name)
 }
 
 /// What runs in place of this build: a release that is recorded, or `REPLAY_WITH`, whose answers are compared.
@@ -152,7 +157,7 @@ fn documented_configuration_binds_all_interfaces() {
 }
 
 fn unpack(archive: &str, folder: &Folder) {
-    assert!(Command::new("tar").arg("-xzf").arg(file(archive)).arg("-C").arg(&folder.0).status().unwrap().success());
+    assert!(Command::new("tar").arg("-xzf").arg(stored(archive)).arg("-C").arg(&folder.0).status().unwrap().success());
 }
 
 /// The addresses of a cluster are in its data, so two runs on one machine take turns.
@@ -183,7 +188,7 @@ fn open_killed_cluster(data: &str) {
     let _turn = take_turn(data);
     let folder = Folder::new();
     let nodes = start_killed_cluster(data, &folder);
-    replay(&file(&format!("{data}/killed.txt")), &nodes, &folder.0);
+    replay(&stored(&format!("{data}/killed.txt")), &nodes, &folder.0);
 }
 
 /// Replays the folder's `backup.txt` on a new node, beside the unpacked `backup.tar.gz`. `more` gives its further keys.
@@ -193,7 +198,7 @@ fn restore_backup(data: &str, more: impl Fn(&str) -> String) {
     let host = next_host();
     let mut node = start(Plan::member(&folder.0, &host, "", &more(&host)));
     node.wait_until_ready();
-    replay(&file(&format!("{data}/backup.txt")), &[node], &folder.0);
+    replay(&stored(&format!("{data}/backup.txt")), &[node], &folder.0);
 }
 
 #[test]
@@ -290,7 +295,7 @@ fn a_cluster_of_format_13_that_was_founded_with_peers_opens_whole() {
         Plan { launcher: launcher.collect(), ..plan }.start()
     });
     nodes.iter_mut().for_each(Node::wait_until_ready);
-    replay(&file("format13/peers.txt"), &nodes, &folder.0);
+    replay(&stored("format13/peers.txt"), &nodes, &folder.0);
 }
 
 #[test]
@@ -388,5 +393,5 @@ fn a_continuous_backup_of_version_17_is_restored_at_two_moments() {
     let host = next_host();
     let mut node = start(Plan::member(&folder.0, &host, "", &format!("etcd.addr = \"{host}:2479\"")));
     node.wait_until_ready();
-    replay(&file("version17/points.txt"), &[node], &folder.0);
+    replay(&stored("version17/points.txt"), &[node], &folder.0);
 }

@@ -23,7 +23,7 @@ fn flush(engine: &Engine) {
 }
 
 #[test]
-fn a_head_costs_no_value_from_format_13_on() {
+fn a_head_costs_no_value_in_the_full_layout() {
     let (disk, path) = (MemoryDisk::default(), Path::new(FILE));
     let engine = Engine::open(&disk, path).unwrap();
     let writes_value = |change: fn(&mut Batch)| {
@@ -36,9 +36,8 @@ fn a_head_costs_no_value_from_format_13_on() {
     };
     let lock = |batch: &mut Batch| batch.put_head(b"k", row("locked", 1), VALUE_BYTES);
     let unlock = |batch: &mut Batch| batch.put_back(b"k", row("free", 1));
-    engine.raise_format(&disk, path).unwrap();
     assert_eq!([unlock, lock].map(writes_value), [true, true]);
-    engine.allow_heads(&disk, path).unwrap();
+    engine.raise_format(&disk, path).unwrap();
     assert_eq!([unlock, lock, unlock].map(writes_value), [true, false, false]);
 }
 
@@ -47,7 +46,7 @@ fn rows_read_as_they_were_written_over_flushes_and_starts() {
     let (mut disk, path) = (MemoryDisk::default(), Path::new(FILE));
     let sizes = Sizes { segment_bytes: 32 << 10, ..Sizes::default() };
     let mut engine = Engine::open_with(&disk, path, &sizes).unwrap();
-    engine.allow_heads(&disk, path).unwrap();
+    engine.raise_format(&disk, path).unwrap();
     let (mut rows, mut rng) = (BTreeMap::<Vec<u8>, Bytes>::new(), Rng::new(1));
     for _ in 0..300 {
         let mut batch = Batch::new(engine.view());

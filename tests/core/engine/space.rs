@@ -18,7 +18,7 @@ const SLACK_MAX: u64 = 256 << 10;
 pub(super) fn raised(disk: &MemoryDisk) -> Engine {
     let sizes = Sizes { segment_bytes: 256 << 10, segment_rows: 8192, ..Sizes::default() };
     let engine = Engine::open_with(disk, Path::new(FILE), &sizes).unwrap();
-    engine.allow_heads(disk, Path::new(FILE)).unwrap();
+    engine.raise_format(disk, Path::new(FILE)).unwrap();
     engine
 }
 

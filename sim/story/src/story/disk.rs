@@ -73,10 +73,10 @@ impl Disk {
         let open = || Engine::open_with(&files, path, &Sizes { must_checkpoint: true, ..Sizes::default() }).unwrap();
         let rows = rows(&self.view());
         let row = self.view().get(Table::Data, key).unwrap().expect("no such key");
-        // A spare engine has an older format, in which all values are in the tree.
+        // A spare engine has the plain layout, in which all values are in the tree.
         self.engine = open();
         self.has_rotted = true;
-        self.engine.allow_heads(&files, path).unwrap();
+        self.engine.raise_format(&files, path).unwrap();
         self.replace_rows(rows);
         // The checkpoint of this start moves the values from the journal to their file.
         self.engine = open();

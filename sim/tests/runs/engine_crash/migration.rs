@@ -7,17 +7,15 @@ use std::{path::Path, process::Command};
 use bytes::Bytes;
 use matrixkv::{
     config::Config,
-    engine::{
-        Engine, EngineError, Table,
-        format6::{Content, Part, migrate},
-    },
+    engine::{Engine, EngineError, Table},
     env::{Disk, File},
+    migrate::format6::{Content, DataFile, migrate},
 };
 use matrixkv_sim::env::{SimDisk, Trace};
 
 use super::{FOLDER, powered};
 
-const ARCHIVE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/releases/format6/killed.tar.gz");
+const ARCHIVE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/stored/format6/killed.tar.gz");
 
 /// A member of Prophet that was killed, with batches in its journals only.
 const NODE: &str = "127.46.2.3";
@@ -50,7 +48,7 @@ fn disk_with(files: &Files, seed: u64) -> SimDisk {
 
 fn migrate_folder(disk: &SimDisk) -> Result<(), EngineError> {
     let parts = [("prophet.redb", Content::Prophet(Config::default().cluster)), ("store.redb", Content::Store)];
-    let parts = parts.map(|(name, content)| Part { name, content, segment_bytes: SEGMENT_BYTES });
+    let parts = parts.map(|(name, content)| DataFile { name, content, segment_bytes: SEGMENT_BYTES });
     migrate(&disk.mount(), Path::new(FOLDER), &parts)
 }
 

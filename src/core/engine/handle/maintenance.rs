@@ -100,59 +100,24 @@ impl Engine {
         by_bytes.max(in_memory).max(memtable.rows() as f64 / sizes.segment_rows as f64)
     }
 
-    /// Raises the file at `path`, which is this one, to format 12, in which large data cost fewer writes. No build of
-    /// format 11 opens it afterwards.
+    /// Gives the file at `path`, which is this one, the full layout. Each step is durable on its own, so the next call
+    /// continues after a power cut. [`Self::index_part`] then indexes the rows that the file has already.
     pub fn raise_format<D: Disk>(&self, disk: &D, path: &Path) -> Result<(), EngineError> {
         self.with_tree(|tree| {
-            if !self.is_format_raised() {
+            if tree.tables().values.is_none() {
                 tree.add_value_log(disk, path)?;
                 self.publish(tree);
             }
-            Ok(())
-        })
-    }
-
-    /// As [`Self::raise_format`], and on to format 13, in which a lock writes no value.
-    pub fn allow_heads<D: Disk>(&self, disk: &D, path: &Path) -> Result<(), EngineError> {
-        self.raise_format(disk, path)?;
-        self.with_tree(|tree| {
-            if !self.allows_heads() {
+            while !tree.tables().has_full_layout {
                 while self.flush_part(tree)? {}
-                tree.add_heads()?;
+                tree.raise_format()?;
                 self.publish(tree);
             }
             Ok(())
         })
     }
 
-    /// As [`Self::allow_heads`], and on to format 14, which has an [index](crate::engine::View::flagged_keys) of the
-    /// rows with locks and TTLs. [`Self::index_part`] adds the rows that the file has already.
-    pub fn allow_index<D: Disk>(&self, disk: &D, path: &Path) -> Result<(), EngineError> {
-        self.allow_heads(disk, path)?;
-        self.with_tree(|tree| {
-            if !self.allows_index() {
-                while self.flush_part(tree)? {}
-                tree.add_index()?;
-                self.publish(tree);
-            }
-            Ok(())
-        })
-    }
-
-    /// As [`Self::allow_index`], and on to format 15, in which a new TTL writes no long value.
-    pub fn allow_lasting_heads<D: Disk>(&self, disk: &D, path: &Path) -> Result<(), EngineError> {
-        self.allow_index(disk, path)?;
-        self.with_tree(|tree| {
-            if !self.allows_lasting_heads() {
-                while self.flush_part(tree)? {}
-                tree.add_lasting_heads()?;
-                self.publish(tree);
-            }
-            Ok(())
-        })
-    }
-
-    /// Whether the index lacks rows from before format 14. It never blocks.
+    /// Whether the index lacks rows that the file had before [`Self::raise_format`]. It never blocks.
     pub fn must_index(&self) -> bool {
         self.memtable().tables().index.as_ref().is_some_and(|index| !index.is_complete())
     }

@@ -24,10 +24,11 @@ use std::{
 use redb::ReadableDatabase as _;
 
 use super::{
-    EngineError, FORMAT_VERSION, PLAIN_FORMAT, Sizes, VALUES_FORMAT, View, format6,
+    EngineError, FORMAT_VERSION, PLAIN_FORMAT, Sizes, View,
     health::Health,
     memtable::{Memtable, layers},
     numbers::BatchNumber,
+    old_layout,
     repair::scrub::Remedies,
     tree::{
         Occasion, Tree, backend,
@@ -104,7 +105,7 @@ impl Engine {
         prepare_files(disk, path, sizes.segment_bytes)?;
         let file = disk.open(path).map_err(EngineError::disk)?;
         if backend::has_older_layout(&file).map_err(EngineError::disk)? {
-            return Err(EngineError::Format { path: path.to_owned(), found: format6::format_of(file, path)? });
+            return Err(EngineError::Format { path: path.to_owned(), found: old_layout::format_of(file, path)? });
         }
         // The disk names the file in its errors; redb does not.
         let database = reattach(file, sizes.file_cache_bytes(), health.clone())
@@ -119,7 +120,7 @@ impl Engine {
         journal.limit_segments(sizes.segment_bytes);
         let sizes = Sizes { segment_bytes: journal.limit(), ..*sizes };
         let mut tree = Tree::plain(database, sizes, health.clone())?;
-        if format >= VALUES_FORMAT {
+        if format > PLAIN_FORMAT {
             tree.open_values(disk, path)?;
         }
         let engine = Engine(Arc::new(Inner {
@@ -144,7 +145,7 @@ impl Engine {
     /// Adds the batches that were `found`, and makes them durable.
     fn recover(&self, journal: &mut Journal, found: Vec<Found>) -> Result<(), EngineError> {
         let sizes = &self.0.sizes;
-        if !may_resume(journal, &found, sizes, self.is_format_raised()) {
+        if !may_resume(journal, &found, sizes, self.has_value_log()) {
             let tree_rows_max = if sizes.must_checkpoint { sizes.segment_rows } else { usize::MAX };
             self.checkpoint(journal, found.iter().map(|found| &found.rows), Occasion::Start { tree_rows_max })?;
             // The view before the checkpoint has kept its pages in use. The next commit frees them.
@@ -213,23 +214,8 @@ impl Engine {
         self.memtable().view()
     }
 
-    /// Whether the file has format 15.
-    pub fn allows_lasting_heads(&self) -> bool {
-        self.memtable().tables().allows_lasting_heads
-    }
-
-    /// Whether the file has format 14 or a later one.
-    pub fn allows_index(&self) -> bool {
-        self.memtable().tables().index.is_some()
-    }
-
-    /// Whether the file has format 13 or a later one.
-    pub fn allows_heads(&self) -> bool {
-        self.memtable().tables().heads.is_some()
-    }
-
-    /// Whether the file has format 12 or a later one.
-    pub fn is_format_raised(&self) -> bool {
+    /// Whether the file keeps its long values in a value log, unlike a file with the plain layout.
+    pub fn has_value_log(&self) -> bool {
         self.memtable().tables().values.is_some()
     }
 
@@ -284,8 +270,8 @@ fn prepare_files<D: Disk>(disk: &D, path: &Path, segment_bytes: usize) -> Result
 }
 
 /// Whether the batches may stay in the journal. Otherwise a checkpoint writes them to redb at once.
-fn may_resume(journal: &Journal, found: &[Found], sizes: &Sizes, is_format_raised: bool) -> bool {
-    let keys_per_row = layers::keys_per_row(is_format_raised);
+fn may_resume(journal: &Journal, found: &[Found], sizes: &Sizes, has_value_log: bool) -> bool {
+    let keys_per_row = layers::keys_per_row(has_value_log);
     let share = |found: &Found| layers::rows(&found.rows, keys_per_row) as f64 / sizes.segment_rows as f64;
     // The limits may have been lowered since.
     let fits = |found: &Found| share(found) <= 1.0 && record::length(&found.rows) <= journal.limit();

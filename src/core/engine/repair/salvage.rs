@@ -7,7 +7,7 @@ use redb::{Database, ReadableDatabase as _, ReadableTable as _};
 
 use crate::{
     engine::{
-        EngineError, VALUES_FORMAT, View,
+        EngineError, PLAIN_FORMAT, View,
         health::Health,
         tree::{
             deferred::{Row, Run},
@@ -47,7 +47,7 @@ impl Salvage {
         let read = database.begin_read().map_err(EngineError::disk)?;
         let (_, found, is_whole) = Journal::read(&new_disk(), &beside(path), mark(&read)?)?;
         let (mut deferred, mut long_values, mut outdated) = (Arc::default(), None, None);
-        if format_in(&read)? >= VALUES_FORMAT {
+        if format_in(&read)? > PLAIN_FORMAT {
             let (mut before, mut behind) = (Pieces::new(), Pieces::new());
             let has_gap = read_pieces(&open(Arc::default())?, false, &mut before).is_err();
             if has_gap {

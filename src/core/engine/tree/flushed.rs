@@ -8,7 +8,7 @@ use redb::{Database, ReadTransaction, ReadableDatabase as _};
 
 use crate::{
     engine::{
-        EngineError, INDEX_FORMAT, Outline, Table,
+        EngineError, FORMAT_VERSION, Outline, Table,
         key::Key,
         tree::{
             deferred::Deferred,
@@ -25,14 +25,14 @@ use crate::{
 pub struct Tables {
     rows: Vec<Arc<TreeTable>>,
     pub deferred: Arc<Deferred>,
-    /// `None` in format 11.
+    /// `None` in the plain layout.
     pub values: Option<Arc<ValueLog>>,
-    /// The number of rows in [`Table::Heads`]; `None` before format 13.
+    /// The number of rows in [`Table::Heads`]; `None` if the file lacks that table.
     pub heads: Option<u64>,
-    /// `None` before format 14.
+    /// `None` if the file lacks the index.
     pub index: Option<Index>,
-    /// False before format 15.
-    pub allows_lasting_heads: bool,
+    /// Whether the file has [`FORMAT_VERSION`]. Only then are new heads written.
+    pub has_full_layout: bool,
 }
 
 /// The form in which a read gives a value.
@@ -97,8 +97,8 @@ impl Tables {
         rows.extend(TreeTable::open(&transaction, Table::Heads.definition(), Table::Heads)?);
         let heads = rows.get(Table::Heads as usize).map(|heads| heads.len()).transpose()?;
         let index = Index::open(&transaction)?;
-        let allows_lasting_heads = format_in(&transaction)? > INDEX_FORMAT;
-        Ok(Arc::new(Tables { rows, deferred, values, heads, index, allows_lasting_heads }))
+        let has_full_layout = format_in(&transaction)? == FORMAT_VERSION;
+        Ok(Arc::new(Tables { rows, deferred, values, heads, index, has_full_layout }))
     }
 
     /// The tables of an older format, which have other names.
@@ -110,7 +110,7 @@ impl Tables {
             values: None,
             heads: None,
             index: None,
-            allows_lasting_heads: false,
+            has_full_layout: false,
         }))
     }
 

@@ -37,7 +37,7 @@ use self::{
     runs::{Merge, RUNS},
 };
 use super::{
-    EngineError, FORMAT_VERSION, HEADS_FORMAT, INDEX_FORMAT, Sizes, Table, VALUES_FORMAT,
+    EngineError, FORMAT_VERSION, Sizes, Table,
     health::Health,
     memtable::layers::Layer,
     numbers::{FlushNumber, StateNumber},
@@ -61,6 +61,11 @@ pub const PAGES_PER_ROWS: u64 = 2;
 const REWRITE_PARTS: usize = 16;
 /// The same for a part of the first filling of the index.
 const INDEX_PARTS: usize = 4;
+
+// The steps from the plain layout to the full one. Files of older releases stand at any of them.
+const VALUES_FORMAT: u64 = 12;
+const HEADS_FORMAT: u64 = 13;
+const INDEX_FORMAT: u64 = 14;
 /// A start keeps runs of so many times [`Sizes::deferred_bytes`] in memory, since flushes may overshoot that limit.
 const RUNS_AT_START: Threshold<usize> = threshold!("runs-at-start", 2);
 
@@ -203,7 +208,7 @@ impl Tree {
         self.reopen_tables().map(|()| start)
     }
 
-    /// Raises the file at `path`, which is this one, from format 11 to 12.
+    /// Adds a value log to the file at `path`, which is this one and has the plain layout.
     pub fn add_value_log<D: Disk>(&mut self, disk: &D, path: &Path) -> Result<(), EngineError> {
         // They begin anew, in the new format.
         self.rewrite = None;
@@ -223,20 +228,18 @@ impl Tree {
         self.open_values(disk, path)
     }
 
-    /// Raises the file from format 12 to 13.
-    pub fn add_heads(&mut self) -> Result<(), EngineError> {
-        self.raise_to(HEADS_FORMAT, |transaction| Ok(transaction.open_table(Table::Heads.definition()).map(drop)?))
-    }
-
-    /// Raises the file from format 13 to 14.
-    pub fn add_index(&mut self) -> Result<(), EngineError> {
-        let has_rows = self.tables.keys_in_tree()? > 0;
-        self.raise_to(INDEX_FORMAT, |transaction| Index::create(transaction, has_rows))
-    }
-
-    /// Raises the file from format 14 to 15.
-    pub fn add_lasting_heads(&mut self) -> Result<(), EngineError> {
-        self.raise_to(FORMAT_VERSION, |_| Ok(()))
+    /// Raises a file that has a value log by one format.
+    pub fn raise_format(&mut self) -> Result<(), EngineError> {
+        if self.tables.heads.is_none() {
+            self.raise_to(HEADS_FORMAT, |transaction| {
+                Ok(transaction.open_table(Table::Heads.definition()).map(drop)?)
+            })
+        } else if self.tables.index.is_none() {
+            let has_rows = self.tables.keys_in_tree()? > 0;
+            self.raise_to(INDEX_FORMAT, |transaction| Index::create(transaction, has_rows))
+        } else {
+            self.raise_to(FORMAT_VERSION, |_| Ok(()))
+        }
     }
 
     fn raise_to(

@@ -38,8 +38,9 @@ pub(super) use stores::too_old;
 use super::{by_store::ByStore, places};
 use crate::{
     config::ClusterSettings,
-    engine::{Batch, EngineError, Table, View, format6},
+    engine::{Batch, EngineError, Table, View},
     invariant,
+    migrate::format6,
     raft::{Machine, MemberChange},
     types::{
         ClusterId, ClusterVersion, Epoch, KeyRange, NodeToken, Peer, PeerRole, ReplicaId, Shard, ShardId, StoreId, User,

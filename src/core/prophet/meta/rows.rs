@@ -6,8 +6,9 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::MetaMachine;
 use crate::{
-    engine::{Batch, EngineError, Table, format6::OWN_SETTINGS},
+    engine::{Batch, EngineError, Table},
     invariant::{self, invariant},
+    migrate::format6::OWN_SETTINGS,
     types::ShardId,
     wire::{MemberInfo, Recovery, StoreInfo, decode, encode},
 };

@@ -17,7 +17,7 @@ use crate::{
 const PATIENCE_TICKS: u64 = 2;
 
 impl<M: Machine> Group<M> {
-    /// All stores of the cluster answer a [`Confirmation`].
+    /// Lets this group confirm reads with a [`Confirmation`]. Stores answer those, and members of Prophet do not.
     pub(crate) fn allow_direct_reads(&mut self) {
         self.reads.may_be_direct = true;
     }

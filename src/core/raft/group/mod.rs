@@ -58,7 +58,8 @@ use super::{
     pending::{Proposals, Reads, Token},
 };
 use crate::{
-    engine::{Batch, EngineError, Miss, Patience, Table, View, entry_key, format6, group_key},
+    engine::{Batch, EngineError, Miss, Patience, Table, View, entry_key, group_key},
+    migrate::format6,
     planted,
     threshold::{Threshold, threshold},
     types::{Epoch, Fact, Incarnation, Instant, Peer, PeerRole, ReplicaId, Rng, Shard, ShardId, StoreId},

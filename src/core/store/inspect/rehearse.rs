@@ -6,7 +6,8 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use crate::{
-    engine::{Batch, EngineError, Table, View, format6, row_hash},
+    engine::{Batch, EngineError, Table, View, row_hash},
+    migrate::format6,
     planted,
     probe::probe,
     raft::{self, GroupRow, Machine as _},

@@ -10,7 +10,8 @@ use super::{
     owners,
 };
 use crate::{
-    engine::{EngineError, Table, View, format6, shard_of},
+    engine::{EngineError, Table, View, shard_of},
+    migrate::format6,
     raft::{self, GroupRow},
     shard::{Command, Content, KvMachine, Row},
     wire::{Change, Edit, Settlements, Step, TxnOp, Write, decode},

@@ -15,8 +15,8 @@ use bytes::Bytes;
 use crate::{
     engine::{Batch, EngineError, Table, View},
     planted,
-    released::garbage::{Origin, key, parse_key},
     store::budget::{Budget, clear},
+    stored::garbage::{Origin, key, parse_key},
     types::{KeyRange, ReplicaId, ShardId},
     wire::{decode, encode},
 };

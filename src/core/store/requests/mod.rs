@@ -246,11 +246,8 @@ impl Store {
         planted!(ReadAfterRemoval, let is_local = {
             is_local || self.replicas.group(shard).is_some_and(|group| self.was_destroyed(shard, group.replica()))
         });
-        let may_be_direct = self.cluster_version >= ClusterVersion::DIRECT_READS;
         let taken = self.with_group(shard, |group| {
-            if may_be_direct {
-                group.allow_direct_reads();
-            }
+            group.allow_direct_reads();
             if is_local { group.read_applied(token) } else { group.read(token, may_ask_leader) }
         });
         taken.unwrap_or(Err(Refused::NotLeader))?;

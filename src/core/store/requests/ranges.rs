@@ -34,7 +34,7 @@ enum Deletable {
 impl Store {
     /// Whether `shard` begins at `key`, and an administrator's split would make that boundary stay.
     pub(super) fn may_pin(&self, shard: ShardId, key: &[u8]) -> bool {
-        let machine = self.replicas.led_machine(shard).filter(|_| self.can_pin());
+        let machine = self.replicas.led_machine(shard);
         machine.is_some_and(|machine| machine.shard().range.start == key && !machine.is_pinned())
     }
 

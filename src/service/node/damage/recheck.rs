@@ -22,7 +22,7 @@ pub(super) async fn fault_left<E: Env>(
         if let Some(fault) = check_blocks(context, engine, name, counts_wrong_bytes).await? {
             return Ok(Some(fault));
         }
-        if engine.is_format_raised() && !are_values_readable(context, name).await? {
+        if engine.has_value_log() && !are_values_readable(context, name).await? {
             return Ok(Some(ReadFault::Unreadable));
         }
     }

@@ -12,12 +12,13 @@ use super::{ballast, refusal};
 use crate::{
     admission::{self, Admission, OwnFolder, Refusal},
     config::Config,
-    engine::{
-        Batch, Engine, EngineError, Sizes, Table,
-        format6::{self, Content, Part},
-    },
+    engine::{Batch, Engine, EngineError, Sizes, Table},
     env::{Disk, Env, Identity, Lock, SharedIdentity, SharedLock},
-    log, migrate,
+    log,
+    migrate::{
+        self,
+        format6::{self, Content, DataFile},
+    },
     node::NodeError,
     planted,
     restore::RestoreRecord,
@@ -247,7 +248,7 @@ async fn open_engine<E: Env>(
     lock: SharedLock,
 ) -> Result<Engine, NodeError> {
     match open_current(env, config, name, lock.clone()).await {
-        Err(EngineError::Format { found: format6::FORMAT, .. }) => {}
+        Err(error) if format6::needs_migration(&error) => {}
         opened => return Ok(opened?),
     }
     check_migration(config, format6::CLUSTER_VERSION, config.restored.is_some())?;
@@ -256,9 +257,8 @@ async fn open_engine<E: Env>(
 }
 
 async fn migrate_format6<E: Env>(env: &E, config: &Config, lock: SharedLock) -> Result<(), EngineError> {
-    let parts =
-        [(PROPHET_FILE, Content::Prophet(migrate::format6_settings(&config.cluster))), (STORE_FILE, Content::Store)];
-    let parts = parts.map(|(name, content)| Part { name, content, segment_bytes: segment_bytes(config, name) });
+    let parts = [(PROPHET_FILE, Content::prophet(&config.cluster)), (STORE_FILE, Content::Store)];
+    let parts = parts.map(|(name, content)| DataFile { name, content, segment_bytes: segment_bytes(config, name) });
     let (disk, folder, began) = (env.disk().clone(), config.dir_data.clone(), env.now());
     log::info!("the data folder has format 6: migrating it, which copies all rows");
     let migrate = move || {
@@ -353,7 +353,7 @@ pub fn check_folder<E: Env>(env: &E, disk: &impl Disk, config: &Config) -> Resul
 pub fn doubt_of_folder<E: Env>(env: &E, disk: &impl Disk, config: &Config) -> Result<Option<String>, NodeError> {
     let open = |name: &str| match Engine::open(disk, &config.dir_data.join(name)) {
         // A start migrates such a file.
-        Err(EngineError::Format { found: format6::FORMAT, .. }) => {
+        Err(error) if format6::needs_migration(&error) => {
             check_migration(config, format6::CLUSTER_VERSION, config.restored.is_some()).map(|()| None)
         }
         opened => Ok(Some(opened?)),

@@ -1,4 +1,4 @@
-//! The data directories of killed clusters, one for each release. The scripts beside them in `tests/releases` made them.
+//! The data directories of killed clusters, one for each release. The scripts beside them in `tests/stored` made them.
 
 use std::{
     collections::BTreeMap,

@@ -2,10 +2,10 @@
 //!
 //! Those builds could not add a field to a row or a message, so they hid new facts in values that cannot occur, such as
 //! a grant of an impossible prefix. These forms are on disks and the previous release expects them, so they are
-//! still written. No other code knows them (`tests/tidy/released.rs`).
+//! still written. No other code knows them (`tests/tidy/stored.rs`).
 //!
 //! **This folder is frozen.** A new fact is a [tagged field](crate::tagged) or a new variant, and needs no change here.
-//! `tests/core/released` compares the conversions with those of release 0.1.6.
+//! `tests/core/stored` compares the conversions with those of release 0.1.6.
 
 #![allow(clippy::needless_update, reason = "`..blank()` fills the fields that a type gains later")]
 
@@ -15,7 +15,6 @@ pub mod greeting;
 mod operator;
 mod refusal;
 pub mod saved_versions;
-pub mod sentences;
 mod settings;
 pub mod shard_row;
 mod store_info;

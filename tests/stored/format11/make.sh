@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Makes killed.tar.gz, the folders of three nodes after `kill -9`, and backup.tar.gz, a backup of the same cluster.
-#   tests/releases/format11/make.sh SERVER_OF_28b82ad
+#   tests/stored/format11/make.sh SERVER_OF_28b82ad
 # Versions differ from run to run, so record the answers in killed.txt again afterwards; see CONTRIBUTING.md.
 set -euo pipefail
 server=$(realpath "$1")

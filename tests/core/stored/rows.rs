@@ -1,8 +1,8 @@
 //! The rows of a store: ids of writes, a shard's machine, and the keys of garbage.
 
 use matrixkv::{
-    released::garbage::{self, Origin},
     shard::KvMachine,
+    stored::garbage::{self, Origin},
     types::{Epoch, KeyRange, ReplicaId, Shard, ShardId},
     wire::{Edit, Judged, RecentWrite, Sequence, Write, WriteId, encode},
 };

@@ -1,15 +1,9 @@
-//! Data format 6: all that reads it, and its migration to today's format.
+//! Reads files of data format 6, whose blocks and journal have another layout, and copies them to the plain layout.
+//! Only [`crate::migrate`] starts such a copy, and it supplies the conversion of the rows.
 //!
-//! A migration copies each file of a folder into a new one beside it ([`file`] reads, [`rows`] converts). When all
-//! copies are durable, each takes the name of its original. The old journal stays: it grows to today's length first,
-//! which an older build ignores, and none of its records follows the mark of the new file.
-//!
-//! Replicas migrate at different applied indexes, and must be equal when they have applied the same entries:
-//! - each key gets the version [`KEY_VERSION`], and each shard has that as its revision;
-//! - raft logs keep their bytes, so that the rolling hashes agree. A machine knows such an entry by its first byte
-//!   ([`wrote`]) and applies it with the result that a migration after it would have had (`Machine::apply_format6`);
-//! - format 6 had the settings of the cluster in each node's file. Each member of Prophet begins with those of its own
-//!   file, and the row [`OWN_SETTINGS`] makes the first leader propose its settings to all.
+//! Each file is copied into a new one beside it. When all copies are durable, each takes the name of its original. The
+//! old journal stays: it grows to today's length first, which an older build ignores, and none of its records follows
+//! the mark of the new file.
 //!
 //! Invariants:
 //! - until its rename a file and its journal have all their data in format 6, and after it in today's format
@@ -19,29 +13,26 @@
 //! - memory does not grow with the data, but for redb's map of free pages (by construction).
 
 mod file;
-mod rows;
 
 use std::path::{Path, PathBuf};
 
 use indicatif::BinaryBytes;
 use redb::Database;
 
+use self::file::OldFile;
 pub(super) use self::file::format_of;
-pub use self::rows::CLUSTER_VERSION;
-pub(crate) use self::rows::{KEY_VERSION, OWN_SETTINGS, decode, prophet_command, wrote};
-use self::{file::OldFile, rows::Converter};
 use super::{
-    EngineError, Table,
+    EngineError, Table, View,
     tree::{
         backend::has_older_layout,
         files::{aside, make_aside, replace},
         mark::initialise,
     },
 };
-use crate::{config::ClusterSettings, env::Disk};
+use crate::env::Disk;
 
-/// The format that a start migrates.
-pub const FORMAT: u64 = super::MIGRATED_FORMAT;
+/// The only format with an older layout that a release has written.
+pub const FORMAT: u64 = 6;
 
 /// Bytes of rows in one transaction of the copy. redb keeps a list of each transaction's pages in memory.
 const TRANSACTION_BYTES: usize = 64 << 20;
@@ -52,29 +43,28 @@ const PAGE_FACTOR: u64 = 2;
 /// Bytes of a new file without rows, about.
 const EMPTY_BYTES: u64 = 1 << 20;
 
-/// The content of a file.
-#[derive(Clone, Debug)]
-pub enum Content {
-    /// The replicas of a store, and the node's record.
-    Store,
-    /// The metadata of a member of Prophet, whose configuration has these settings.
-    Prophet(ClusterSettings),
+/// The rows of a table, in ascending order.
+pub type Rows<'a> = Box<dyn Iterator<Item = Result<(Vec<u8>, Vec<u8>), EngineError>> + 'a>;
+
+/// Converts the rows of an old file.
+pub trait Convert {
+    /// The rows that `table` has in the copy of the file `old`.
+    fn rows<'a>(&'a self, old: &'a View, table: Table) -> Result<Rows<'a>, EngineError>;
 }
 
 /// A file of a data folder.
-#[derive(Clone, Debug)]
-pub struct Part {
+pub struct Part<'a> {
     /// Its name in the folder.
     pub name: &'static str,
-    /// Its content.
-    pub content: Content,
+    /// The conversion of its rows.
+    pub converter: &'a dyn Convert,
     /// Bytes of a segment of its journal in today's format.
     pub segment_bytes: usize,
 }
 
-/// Migrates those `parts` of `folder` that exist and have format 6. The caller holds the folder's lock. It blocks: call
+/// Copies those `parts` of `folder` that exist and have format 6. The caller holds the folder's lock. It blocks: call
 /// it through [`Disk::offload`].
-pub fn migrate<D: Disk>(disk: &D, folder: &Path, parts: &[Part]) -> Result<(), EngineError> {
+pub fn copy_files<D: Disk>(disk: &D, folder: &Path, parts: &[Part]) -> Result<(), EngineError> {
     let names = disk.list(folder).map_err(EngineError::disk)?;
     let mut old = Vec::new();
     for part in parts.iter().filter(|part| names.iter().any(|name| name == part.name)) {
@@ -122,10 +112,9 @@ fn undo<D: Disk>(disk: &D, old: &OldFile) {
 /// Prepares all that the file needs in today's format, but for its name.
 fn copy<D: Disk>(disk: &D, old: &OldFile, part: &Part) -> Result<(), EngineError> {
     old.grow_journal(disk, part.segment_bytes).map_err(EngineError::disk)?;
-    let converter = Converter { old: &old.view, content: &part.content };
     make_aside(disk, &old.path, |database| {
         for &table in Table::ALL {
-            fill(database, table, converter.rows(table)?)?;
+            fill(database, table, part.converter.rows(&old.view, table)?)?;
         }
         let mut transaction = database.begin_write().map_err(EngineError::disk)?;
         transaction.set_quick_repair(true);
@@ -134,11 +123,7 @@ fn copy<D: Disk>(disk: &D, old: &OldFile, part: &Part) -> Result<(), EngineError
     })
 }
 
-fn fill(
-    database: &Database,
-    table: Table,
-    rows: impl Iterator<Item = Result<(Vec<u8>, Vec<u8>), EngineError>>,
-) -> Result<(), EngineError> {
+fn fill(database: &Database, table: Table, rows: Rows) -> Result<(), EngineError> {
     let mut rows = rows.peekable();
     while rows.peek().is_some() {
         let transaction = database.begin_write().map_err(EngineError::disk)?;

@@ -1,4 +1,4 @@
-//! Only `src/base/released` knows the magic values of released rows and messages.
+//! Only `src/base/stored` knows the magic values of released rows and messages.
 
 use std::path::Path;
 
@@ -35,7 +35,7 @@ const MAGIC: [&str; 20] = [
 
 #[test]
 fn magic_values_stay_in_the_frozen_folder() {
-    let frozen = Path::new(ROOT).join("src/base/released");
+    let frozen = Path::new(ROOT).join("src/base/stored");
     let mut wrong = Vec::new();
     for path in files("src", "rs") {
         if !path.starts_with(&frozen) && !path.ends_with("tests.rs") {

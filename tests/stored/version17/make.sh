@@ -2,7 +2,7 @@
 # Makes data of cluster version 17 and data format 15: killed.tar.gz, the data directories of three nodes after `kill -9`,
 # and backup.tar.gz, with a compressed chain of two backups and an encrypted continuous backup of the same cluster. All have
 # two keyspaces of etcd's API. Needs jq and age-keygen.
-#   tests/releases/version17/make.sh SERVER_OF_39e3a0cc
+#   tests/stored/version17/make.sh SERVER_OF_39e3a0cc
 # Versions differ from run to run, so record the answers in killed.txt again afterwards; see CONTRIBUTING.md.
 # points.txt needs the time that this script prints.
 set -euo pipefail

@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
-# Makes killed.tar.gz, the folders of three nodes after `kill -9`, and backup.tar.gz, a backup of the same cluster.
-#   tests/releases/format12/make.sh SERVER_OF_c0d92ee7
-# Versions differ from run to run, so record the answers in killed.txt again afterwards; see CONTRIBUTING.md.
+# Makes killed.tar.gz, the folders of three nodes after `kill -9`; backup.tar.gz, a chain of three backups of the same
+# cluster; and peers.tar.gz, the folders of four nodes that were started without files, and shut down gracefully.
+#   tests/stored/format13/make.sh SERVER_OF_bce6fbf1
+# Versions differ from run to run, so record the answers in killed.txt and peers.txt again afterwards; see CONTRIBUTING.md.
 set -euo pipefail
 server=$(realpath "$1")
 out=$(realpath "$(dirname "$0")")
@@ -9,11 +10,11 @@ folder=$(mktemp -d)
 pids=()
 trap 'kill -9 "${pids[@]}" 2>/dev/null || true; rm -rf "$folder"' EXIT
 cd "$folder"
-export MATRIXKV_NODES=127.12.9.1:18080 MATRIXKV_TOKEN=token-of-root
+export MATRIXKV_NODES=127.13.9.1:18080 MATRIXKV_TOKEN=token-of-root
 
-for host in 127.12.9.{1,2,3}; do
-    join=http://127.12.9.1:2380
-    [ "$host" != 127.12.9.1 ] || join=
+for host in 127.13.9.{1,2,3}; do
+    join=http://127.13.9.1:2380
+    [ "$host" != 127.13.9.1 ] || join=
     mkdir "$host"
     cat >"$host/cube.toml" <<END
 addr-raft = "$host:20001"
@@ -42,7 +43,7 @@ END
 done
 
 start_nodes() {
-    for host in 127.12.9.{1,2,3}; do
+    for host in 127.13.9.{1,2,3}; do
         (cd "$host" && exec "$server" --addr "$host:18080" 2>"../$host.log") &
         pids+=($!)
     done
@@ -79,6 +80,7 @@ user reader '"role":"client","read":["key/"]'
 "$server" ctl config set merge-after 2h
 "$server" ctl config set split-load 0
 "$server" ctl settled --stores 3 --calm 3 --even 100
+"$server" ctl config set avoid-leaders '["127.13.9.3"]'
 
 # Three shards. The second one has merged with a fourth, and a deleted range crosses the first boundary.
 load key/ 60 2
@@ -101,11 +103,29 @@ ask POST /delete-range -d '{"prefix":"many/1"}'
 printf '\0\377\t\n\\x' | ask PUT /kv/bytes/%00%FF%09%0A --data-binary @-
 ask PUT /kv/empty -d ''
 txn '{"op":"add","key":"account","by":-5},{"op":"add","key":"txn/account","by":5},{"op":"copy","from":"long/ttl","key":"txn/long"}'
-"$server" ctl backup backup
+
+# The second backup adds, changes and deletes keys. The third deletes a range, changes only a TTL, and brings a key back.
+for key in changed deleted returned ttl range/{1,2}; do ask PUT "/kv/chain/$key" -d first; done
+"$server" ctl backup full
+for key in added changed; do ask PUT "/kv/chain/$key" -d second; done
+for key in deleted returned; do ask DELETE "/kv/chain/$key"; done
+"$server" ctl backup second --since full
+ask POST /delete-range -d '{"prefix":"chain/range/"}'
+ask PUT '/kv/chain/ttl?ttl=4380000h' -d first
+ask PUT /kv/chain/returned -d third
+"$server" ctl backup third --since second
+
+# A session whose last write is flushed by the time of the kill, and a scrub that has ended.
+ask PUT /kv/session/flushed -H 'Client-Session: 1a 1798000000000002' -d mine
+ask PUT /kv/session/flushed -d newer
+load filler/ 250 600
+ask POST /delete-range -d '{"prefix":"filler/"}'
+"$server" ctl verify
 
 # The nodes never restart, so flushed rows are still deferred when they die, and the last writes are only in the journals.
 long 60 | ask PUT /kv/long/unflushed --data-binary @-
 txn '{"op":"add","key":"account","by":-2},{"op":"add","key":"txn/account","by":2}' -H 'Idempotency-Key: 5e1f'
+txn '{"op":"add","key":"account","by":-1},{"op":"add","key":"txn/account","by":1}' -H 'Client-Session: 2b 1798000000000001'
 ask POST /delete-range -d '{"prefix":"many/3"}'
 ask POST /delete-range -d '{"prefix":"key/5"}'
 ask PUT '/kv/ttl/short?ttl=1s' -d gone
@@ -122,5 +142,35 @@ wait 2>/dev/null
 pids=()
 
 pack() { tar --sort=name --owner=0 --group=0 --numeric-owner --sparse -c "${@:2}" | gzip -9n >"$out/$1"; }
-pack killed.tar.gz 127.12.9.{1,2,3} many.tsv
-pack backup.tar.gz backup many.tsv
+pack killed.tar.gz 127.13.9.{1,2,3} many.tsv
+pack backup.tar.gz full second third many.tsv
+
+# Three members and a store. The first two have flags, and the others variables.
+export MATRIXKV_NODES=127.13.8.1:8080
+peers=127.13.8.1,127.13.8.2,127.13.8.3
+for host in 127.13.8.{1,2,3,4}; do
+    mkdir "$host"
+    variables="MATRIXKV_HOST=$host MATRIXKV_PEERS=$peers MATRIXKV_DATA=data" flags=
+    [[ $host != *.[12] ]] || variables='' flags="--host $host --peers $peers --data data"
+    cat >"$host/start" <<END
+# Starts this node with the program in the first argument.
+cd "\$(dirname "\$0")" || exit
+export MATRIXKV_CAPACITY=1GB MATRIXKV_LIMITS_DISK_RESERVE=16KB MATRIXKV_LIMITS_JOURNAL_BYTES_MAX=128KB
+export MATRIXKV_LABELS=zone=z${host##*.} MATRIXKV_SHUTDOWN_DELAY=100ms $variables
+exec "\$1" --die-with-parent $flags
+END
+    sh "$host/start" "$server" 2>"$host.log" &
+    pids+=($!)
+done
+ask GET /ready
+load key/ 9 1
+for key in key/4 key/7; do "$server" ctl split "$key"; done
+"$server" ctl config set prefer-leaders '[["zone","z2"]]'
+"$server" ctl settled --stores 4 --calm 3 --even 100
+long 2 | ask PUT '/kv/long?ttl=4380000h' --data-binary @-
+ask DELETE /kv/key/5 -H 'Client-Session: 3c 1798000000000001'
+ask PUT /kv/key/5 -d again
+kill "${pids[@]}"
+for pid in "${pids[@]}"; do wait "$pid"; done
+pids=()
+pack peers.tar.gz 127.13.8.{1,2,3,4}

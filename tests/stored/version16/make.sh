@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Makes data of cluster version 16 and data format 14: killed.tar.gz, the folders of three nodes after `kill -9`,
 # and backup.tar.gz, a chain of two backups of the same cluster. Both have two keyspaces of etcd's API.
-#   tests/releases/version16/make.sh SERVER_OF_2b8eb62b
+#   tests/stored/version16/make.sh SERVER_OF_2b8eb62b
 # Versions differ from run to run, so record the answers in killed.txt again afterwards; see CONTRIBUTING.md.
 set -euo pipefail
 server=$(realpath "$1")

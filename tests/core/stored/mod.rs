@@ -1,4 +1,4 @@
-//! The conversions of `src/base/released` give the bytes of release 0.1.6, and read them back. Each test builds those
+//! The conversions of `src/base/stored` give the bytes of release 0.1.6, and read them back. Each test builds those
 //! bytes from plain tuples in the way of that release, with its own copy of the magic values.
 
 mod nodes;

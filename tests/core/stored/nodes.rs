@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use matrixkv::{
     config::{ClusterSettings, Config},
-    released::saved_versions::{SavedRefusal, SavedVersions},
+    stored::saved_versions::{SavedRefusal, SavedVersions},
     types::{ClusterVersion, FolderVersion, Incarnation, NodeToken, ShardId, StoreId},
     wire::{Checkup, EtcdPort, Note, OperatorInfo, StoreInfo, StoreState, decode, encode},
 };

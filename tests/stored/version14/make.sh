@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Makes data of cluster version 15, which still has data format 13: killed.tar.gz, the folders of three nodes after
+# Makes data of cluster version 14, which still has data format 13: killed.tar.gz, the folders of three nodes after
 # `kill -9`, and backup.tar.gz, a chain of two backups of the same cluster. Both have two keyspaces of etcd's API.
-#   tests/releases/version15/make.sh SERVER_OF_2002c912
+#   tests/stored/version14/make.sh SERVER_OF_819765a0
 # Versions differ from run to run, so record the answers in killed.txt again afterwards; see CONTRIBUTING.md.
 set -euo pipefail
 server=$(realpath "$1")
@@ -10,13 +10,13 @@ folder=$(mktemp -d)
 pids=()
 trap 'kill -9 "${pids[@]}" 2>/dev/null || true; rm -rf "$folder"' EXIT
 cd "$folder"
-export MATRIXKV_NODES=127.15.9.1:18080 MATRIXKV_TOKEN=token-of-root
+export MATRIXKV_NODES=127.14.9.1:18080 MATRIXKV_TOKEN=token-of-root
 
-for host in 127.15.9.{1,2,3}; do
+for host in 127.14.9.{1,2,3}; do
     mkdir "$host"
     cat >"$host/cube.toml" <<END
 host = "$host"
-peers = ["127.15.9.1", "127.15.9.2", "127.15.9.3"]
+peers = ["127.14.9.1", "127.14.9.2", "127.14.9.3"]
 dir-data = "data"
 capacity = "1GB"
 
@@ -47,7 +47,7 @@ user() {
 
 # etcd PATH BODY: a call of the JSON gateway, with the headers in `login`.
 login=()
-etcd() { send "${login[@]}" -d "$2" "http://127.15.9.1:2479/v3/$1"; }
+etcd() { send "${login[@]}" -d "$2" "http://127.14.9.1:2479/v3/$1"; }
 
 # b64 TEXT: as a JSON string in base64. The text may have the escapes of printf.
 b64() { printf '"%s"' "$(printf '%b' "$1" | base64 -w 0)"; }
@@ -66,12 +66,9 @@ put inherited second
 user root '"role":"admin"'
 user heir '"role":"client","write":["heir/"]'
 user shop '"role":"client","write":["shop/"]'
-user reader '"role":"client","read":["shop/"],"keyspace":"shop"'
-# Each folder must have the users, or its node would refuse them until its first heartbeat.
-for host in 127.15.9.{1,2,3}; do send -H 'Authorization: Bearer token-of-reader' "http://$host:18080/scan?prefix=shop/"; done
 "$server" ctl etcd give heir
 token=$(curl -sS --fail --retry 30 --retry-all-errors -d '{"name":"shop","password":"token-of-shop"}' \
-    http://127.15.9.1:2479/v3/auth/authenticate | jq -r .token)
+    http://127.14.9.1:2479/v3/auth/authenticate | jq -r .token)
 login=(-H "Authorization: $token")
 
 # The revisions 2 to 4, of which the first is compacted.
@@ -103,8 +100,6 @@ ask POST /batch --data-binary '{"op":"set","key":"batch/session","value":"mine",
 ask PUT /kv/batch/session -d newer
 ask POST /txn -H 'Client-Session: 2b 1798000000000001' \
     -d '{"then":[{"op":"add","key":"account","by":-1},{"op":"add","key":"txn/account","by":1}]}'
-ask PUT /kv/shop/once -H 'Idempotency-Key: once' -d first
-ask PUT /kv/shop/once -d second
 # shellcheck disable=SC2016 # The command kills its own `ctl`, so the lock stays.
 "$server" ctl lock locks/held --ttl 4380000h -- sh -c 'kill -9 $PPID' || true
 
@@ -125,5 +120,5 @@ wait 2>/dev/null
 pids=()
 
 pack() { tar --sort=name --owner=0 --group=0 --numeric-owner --sparse -c "${@:2}" | gzip -9n >"$out/$1"; }
-pack killed.tar.gz 127.15.9.{1,2,3}
+pack killed.tar.gz 127.14.9.{1,2,3}
 pack backup.tar.gz full second

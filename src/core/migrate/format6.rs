@@ -1,9 +1,18 @@
-//! The rows and commands of format 6, and today's for them. postcard writes a struct as its fields in their order, so a
-//! tuple stands for a type of a higher module here. Disk types keep their fields, so the tuples stay right.
+//! Converts the rows and commands of data format 6, which release 0.1.0 wrote.
+//!
+//! Replicas migrate at different applied indexes, and must be equal when they have applied the same entries:
+//! - each key gets the version [`KEY_VERSION`], and each shard has that as its revision;
+//! - raft logs keep their bytes, so that the rolling hashes agree. A machine recognises such an entry by its first byte
+//!   ([`wrote`]) and applies it with the result that a migration after it would have had (`Machine::apply_format6`);
+//! - format 6 had the settings of the cluster in each node's file. Each member of Prophet begins with those of its own
+//!   file, and the row [`OWN_SETTINGS`] makes the first leader propose its settings to all.
+//!
+//! postcard writes a struct as its fields in their order, so a tuple stands for a type of a higher module here. Stored
+//! types keep their fields, so the tuples stay right.
 //!
 //! A row that cannot be decoded is copied as it is. It has the same effect in both builds: most often a quarantine.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, path::Path};
 
 use bytes::Bytes;
 use protobuf::Message as _;
@@ -11,10 +20,14 @@ use raft::eraftpb::Message;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use super::Content;
 use crate::{
-    config::ClusterSettings,
-    engine::{EngineError, Table, View, group_key, stage_key},
+    config::{ClusterSettings, MERGE_AFTER_IF_MISSING, SPLIT_LOAD_IF_MISSING},
+    engine::{
+        EngineError, Table, View, group_key,
+        old_layout::{self, Convert, Part, Rows},
+        stage_key,
+    },
+    env::Disk,
     types::{
         ClusterId, ClusterVersion, FolderVersion, Incarnation, KeyRange, NodeToken, ReplicaId, Shard, ShardId,
         ShardRoute, StoreId, User,
@@ -26,13 +39,13 @@ use crate::{
 const CODEC_VERSION: u8 = 5;
 
 /// The version of each key that format 6 wrote. All later writes get a higher one.
-pub const KEY_VERSION: u64 = 1;
+pub(crate) const KEY_VERSION: u64 = 1;
 
 /// The head of such a key's row: a plain one, with the version.
 const ROW_HEAD: [u8; 2] = [0, KEY_VERSION as u8];
 
 /// The kind of Prophet's row that is there while the members may have different settings.
-pub const OWN_SETTINGS: u8 = b'f';
+pub(crate) const OWN_SETTINGS: u8 = b'f';
 
 /// The version of a migrated cluster. It is fixed, since members that different builds migrate must be equal.
 pub const CLUSTER_VERSION: ClusterVersion = ClusterVersion(7);
@@ -42,13 +55,59 @@ const HEARTBEAT_MS: u64 = 10_000;
 
 type Row = (Vec<u8>, Vec<u8>);
 
+/// The content of a file of a data directory.
+#[derive(Clone, Debug)]
+pub enum Content {
+    /// The replicas of a store, and the node's record.
+    Store,
+    /// The metadata of a member of Prophet, which begins with these settings.
+    Prophet(ClusterSettings),
+}
+
+impl Content {
+    /// The file of a member of Prophet. Format 6 had no row for the settings, so they are those of the node's
+    /// configuration. Later keys get the values of a row that lacks them.
+    pub fn prophet(configured: &ClusterSettings) -> Content {
+        let mut settings = configured.clone();
+        settings.merge_after = MERGE_AFTER_IF_MISSING;
+        settings.split_load = SPLIT_LOAD_IF_MISSING;
+        settings.avoid_leaders = Default::default();
+        settings.prefer_leaders = Default::default();
+        Content::Prophet(settings)
+    }
+}
+
+/// A file to migrate.
+#[derive(Clone, Debug)]
+pub struct DataFile {
+    /// The file's name in the data directory.
+    pub name: &'static str,
+    /// What the file holds.
+    pub content: Content,
+    /// The size of a segment of the file's journal after the migration.
+    pub segment_bytes: usize,
+}
+
+/// Whether opening a file has failed only because it has format 6.
+pub fn needs_migration(error: &EngineError) -> bool {
+    matches!(error, EngineError::Format { found: old_layout::FORMAT, .. })
+}
+
+/// Migrates those `files` of `folder` that exist and have format 6. The caller holds the folder's lock. This blocks:
+/// call it through [`Disk::offload`].
+pub fn migrate<D: Disk>(disk: &D, folder: &Path, files: &[DataFile]) -> Result<(), EngineError> {
+    let parts =
+        files.iter().map(|file| Part { name: file.name, converter: &file.content, segment_bytes: file.segment_bytes });
+    old_layout::copy_files(disk, folder, &parts.collect::<Vec<_>>())
+}
+
 /// Whether format 6 wrote this row, log entry or command.
-pub fn wrote(bytes: &[u8]) -> bool {
+pub(crate) fn wrote(bytes: &[u8]) -> bool {
     bytes.first() == Some(&CODEC_VERSION)
 }
 
 /// As [`wire::decode`], also for format 6 where the type has not changed since.
-pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, CodecError> {
+pub(crate) fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, CodecError> {
     if !wrote(bytes) {
         return wire::decode(bytes);
     }
@@ -149,7 +208,7 @@ impl From<OldStore> for StoreInfo {
 }
 
 /// Today's encoding of a command of Prophet's group. The numbers are positions in `prophet::Command`.
-pub fn prophet_command(old: &[u8]) -> Result<Vec<u8>, CodecError> {
+pub(crate) fn prophet_command(old: &[u8]) -> Result<Vec<u8>, CodecError> {
     Ok(match decode(old)? {
         OldProphetCommand::Register(store, cuts) => encode(&(0u32, StoreInfo::from(store), cuts)),
         OldProphetCommand::PutStores(all) => encode(&(1u32, all.into_iter().map(StoreInfo::from).collect::<Vec<_>>())),
@@ -160,15 +219,22 @@ pub fn prophet_command(old: &[u8]) -> Result<Vec<u8>, CodecError> {
     })
 }
 
-/// Converts the rows of one file.
-pub(super) struct Converter<'a> {
-    pub old: &'a View,
-    pub content: &'a Content,
+impl Convert for Content {
+    fn rows<'a>(&'a self, old: &'a View, table: Table) -> Result<Rows<'a>, EngineError> {
+        Converter { old, content: self }.rows(table)
+    }
 }
 
-impl Converter<'_> {
+/// Converts the rows of one file.
+#[derive(Clone, Copy)]
+struct Converter<'a> {
+    old: &'a View,
+    content: &'a Content,
+}
+
+impl<'a> Converter<'a> {
     /// Today's rows of a table.
-    pub fn rows(&self, table: Table) -> Result<impl Iterator<Item = Result<Row, EngineError>>, EngineError> {
+    fn rows(self, table: Table) -> Result<Rows<'a>, EngineError> {
         let converted = self.old.scan(table, &[], &[])?.map(move |row| {
             let (key, old) = row?;
             match self.convert(table, &key, &old) {
@@ -184,7 +250,7 @@ impl Converter<'_> {
             }
             _ => None,
         };
-        Ok(converted.chain(added.map(Ok)))
+        Ok(Box::new(converted.chain(added.map(Ok))))
     }
 
     /// A node that has not registered may yet join a cluster with users.

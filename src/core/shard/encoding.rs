@@ -1,4 +1,4 @@
-//! The encoding of commands in the log. A write has the same form there as on the wire, see [`crate::wire::legacy`].
+//! The encoding of commands in the log. A write has the same form there as on the wire, see [`crate::wire::encoding`].
 
 use std::borrow::Cow::{self, Borrowed};
 
@@ -10,7 +10,7 @@ use crate::{
     types::{Epoch, KeyRange, Peer, ReplicaId, ShardId},
     wire::{
         Frozen, TxnOp,
-        legacy::{Conditional, Delete, Form, Once, Set, Update},
+        encoding::{Conditional, Delete, Form, Once, Set, Update},
     },
 };
 
