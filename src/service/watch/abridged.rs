@@ -1,11 +1,11 @@
-//! Tokens that pass a proxy, at any number of shards.
+//! Abridged resume tokens, which stay short enough to pass through a proxy for any number of shards.
 //!
-//! Most bytes of a long token are shard boundaries, which the cluster knows. An abridged token has a fingerprint of
-//! each instead. If that is still too long, it has one digest for the revisions of several neighbouring spans. Such a
-//! group resumes if its shards still have those revisions.
+//! Most of a long token consists of shard boundaries, which the cluster already knows. An abridged token replaces each
+//! boundary with a fingerprint. If that is still too long, it groups adjacent spans and keeps one digest of their
+//! revisions. Such a group can resume only if its shards are still at those revisions.
 //!
-//! Invariant: expanding gives each key its exact position, or [`LOST`], for which the watcher gets `read-again`
-//! (test `hundreds_of_shards_resume_exactly_unless_they_were_merged`).
+//! Invariant: expanding a token restores each key's exact position, or sets it to [`LOST`], for which the watcher
+//! receives `read-again` (test `hundreds_of_shards_resume_exactly_unless_they_were_merged`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,45 +18,48 @@ use crate::{
     wire::Span,
 };
 
-/// Characters of an `id`. nginx and Apache take 8 KB in a line, which also has the path and other parameters.
+/// Maximum length of an event's `id`. nginx and Apache accept 8 KB per line, which must also hold the path and other
+/// parameters.
 pub(super) const ID_BYTES_MAX: usize = 7 << 10;
-/// Bytes of [`Abridged::keys`].
+/// Maximum total size of the boundary keys that are stored verbatim in [`Abridged::keys`].
 const KEYS_BYTES_MAX: usize = 2 << 10;
-/// The first byte of an abridged token.
+/// The format byte that begins an abridged token.
 const FORMAT: u8 = 2;
-/// In place of a revision: the keys are still to be listed.
+/// Sentinel revision for keys that still have to be listed.
 const UNLISTED: u64 = LOST - 1;
-/// In place of a revision: the group has the next digest.
+/// Sentinel revision for a group of spans whose revisions are summarized by the next entry of `digests`.
 const DIGESTED: u64 = LOST - 2;
 
 type Spans = RangeMap<Option<u64>>;
 type Fingerprint = [u8; 4];
 
-/// Says whether a shard begins at a key.
+/// A predicate that returns whether a shard begins at a key.
 pub(super) type IsBoundary = dyn Fn(&[u8]) -> bool + Send + Sync;
 
-/// A token whose range is divided into groups of one or more spans.
+/// A resume token in compressed form. Its range is divided into groups of one or more spans.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Abridged {
     cluster: u64,
     lists: bool,
     is_listing: bool,
     start: Vec<u8>,
-    /// The end of the range is so many bytes of `start`, and then `end_rest`.
+    /// Length of the prefix that the range's end key shares with `start`. `end_rest` holds the remainder.
     end_shared: usize,
     end_rest: Vec<u8>,
-    /// A digest of the ranges that the user could not read.
+    /// Digest of the ranges that the user was not allowed to read.
     unwatched: u64,
-    /// The boundaries between the groups.
+    /// Fingerprints of the boundary keys between the groups.
     boundaries: Vec<Fingerprint>,
-    /// Boundaries at which no shard begins, such as the end of a page.
+    /// Full keys of the boundaries at which no shard begins, such as the end of a list page. The cluster could not
+    /// recover these from a fingerprint.
     keys: Vec<Vec<u8>>,
-    /// The revision of each group, minus that of the group before it.
+    /// The revision of each group, as a delta from the previous group.
     revisions: Vec<i64>,
     digests: Vec<[u8; 8]>,
 }
 
-/// The text of `token`, abridged if it is longer than [`ID_BYTES_MAX`]. It stays whole if even its range is too long.
+/// Encodes `token`, and abridges it if it is longer than [`ID_BYTES_MAX`]. Returns the full token if its range alone
+/// exceeds the limit.
 pub(super) fn fit(token: &Token, is_boundary: &IsBoundary) -> String {
     let whole = token.encode();
     if whole.len() <= ID_BYTES_MAX {
@@ -115,7 +118,7 @@ impl Abridged {
         abridged
     }
 
-    /// Reads a token of either form. An abridged one has no spans until [`Self::expand`] gives them.
+    /// Decodes a full or an abridged token. An abridged one has no spans until [`Self::expand`] reconstructs them.
     pub fn decode(text: &str) -> Result<(Token, Option<Box<Abridged>>), BadToken> {
         match Token::decode(text) {
             Err(BadToken::Newer) if text.len() <= ID_BYTES_MAX => {}
@@ -132,7 +135,8 @@ impl Abridged {
         Ok((Token { cluster, start, end, lists, is_listing, spans: Spans::default() }, Some(Box::new(abridged))))
     }
 
-    /// The spans of `token`. `now` has the present revision of each shard, for the keys that the user may read.
+    /// Reconstructs the spans of `token`. `now` holds the current revision of each shard, for the keys that the user
+    /// may read.
     pub(super) fn expand(&self, token: &Token, now: &[Span]) -> Spans {
         let mut present = Spans::default();
         present.set(&token.start, &token.end, Some(UNWATCHED));
@@ -156,14 +160,16 @@ impl Abridged {
                 _ => spans.set(start, end, Some(revision)),
             }
         }
-        // If the user's rights have changed, the keys of a lost group may have been watched, and must be readable.
+        // Restore the unwatched ranges only if the user's permissions are unchanged. Otherwise keys in a lost group may
+        // have been watched, so they must pass the permission check.
         if self.unwatched == digest(unwatched(&present, &token.start, &token.end)) {
             unwatched(&present, &token.start, &token.end).for_each(|(start, end, own)| spans.set(start, end, own));
         }
         spans
     }
 
-    /// The start of each group, and the end of the last one. `None` for a boundary that a merge has removed.
+    /// Resolves the fingerprints to keys: returns the start of each group, followed by the end of the last one. A
+    /// boundary that a merge has removed is `None`.
     fn find_boundaries<'a>(&'a self, token: &'a Token, now: &'a [Span]) -> Vec<Option<&'a [u8]>> {
         let known = now.iter().flat_map(|span| [&span.range.start, &span.range.end]).chain(&self.keys);
         let is_inside = |key: &&Vec<u8>| **key > token.start && (token.end.is_empty() || **key < token.end);
@@ -173,7 +179,7 @@ impl Abridged {
         }
         let mut found = vec![Some(&token.start[..])];
         found.extend(self.boundaries.iter().map(|boundary| by_fingerprint.get(boundary).copied().flatten()));
-        // Another key has the fingerprint of a removed boundary.
+        // Boundaries out of order mean a collision: another key has the fingerprint of a removed boundary.
         if !found.iter().flatten().is_sorted_by(|before, next| before < next) {
             return Vec::new();
         }
@@ -234,7 +240,7 @@ mod tests {
         Token { spans: abridged.unwrap().expand(&head, now), ..head }
     }
 
-    /// The shards that must be read again. All others must have their exact positions.
+    /// Returns the shards that must be read again after resuming. Asserts that all others keep their exact positions.
     fn lost(token: &Token, now: &[Span], count: u64) -> Vec<u64> {
         let spans = resumed(token, now).spans;
         let differs = |shard: &u64| spans.get(&key(*shard)) != token.spans.get(&key(*shard));

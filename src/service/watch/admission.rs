@@ -1,4 +1,4 @@
-//! Admits a watcher, and counts the memory of its position.
+//! Admission control for watchers: limits their number, and accounts for the memory of their positions and pages.
 
 use std::sync::{
     Arc,
@@ -15,32 +15,34 @@ use crate::{
     types::KeyRange,
 };
 
-/// Memory of a span beside its key, and the copies that a watcher has of it.
+/// Estimated memory of one span in bytes, excluding its boundary keys.
 const SPAN_BYTES: usize = 80;
+/// Number of copies of each span that a watcher holds in memory.
 const SPAN_COPIES: usize = 3;
-/// Bytes of spans that `watchers-max` stands for.
+/// Bytes of spans that each watcher may use without being charged. `limits.watchers-max` already bounds this memory.
 const UNCOUNTED_BYTES: usize = 2 << 10;
 
-/// As events, the rows of a page take about so many times their bytes.
+/// Approximate factor by which a page of rows grows when it is encoded as events.
 const PAGE_GROWTH: usize = 4;
-/// Copies of a value while its page is fetched: the one that the store has read, and its text.
+/// Number of copies of a value that exist while its page is fetched: the one that the store read, and its encoded text.
 const FETCH_COPIES: usize = 2;
 
-/// The places and the memory that the watchers of a node share.
+/// The permit and memory pools that all watchers of a node share.
 pub(super) struct Pools {
     watchers: Pool,
-    /// Bytes of the positions of watchers over many shards.
+    /// Bytes of position spans, which matter for watchers that cover many shards.
     spans: Pool,
-    /// One place for each page that a watcher has fetched for itself and not yet written.
+    /// One permit for each page that a watcher has fetched directly and not yet written to its connection.
     pub pages: Pool,
-    /// Bytes of the values in those pages that are longer than a page should be.
+    /// Bytes of fetched values that on their own exceed the target size of a page.
     pub long_values: Pool,
-    /// One place for each page that is on its way. Any page may turn out to have the longest value.
+    /// One permit for each page request in flight. Any response may contain a value of the maximum size, so few run
+    /// concurrently.
     pub fetches: Pool,
 }
 
 impl Pools {
-    /// `event_bytes` is the limit for the events that wait on this node.
+    /// Sizes the pools. `event_bytes` is the node's memory limit for queued events.
     pub fn new(limits: &Limits, event_bytes: usize) -> Pools {
         Pools {
             watchers: Pool::new("places of watchers", limits.watchers_max),
@@ -55,7 +57,7 @@ impl Pools {
     }
 }
 
-/// A watcher in the counts of its node and of its client, until it is dropped.
+/// Counts one watcher against the limits of its node and of its client address, until dropped.
 pub(super) struct Place<E: Env> {
     watches: Arc<Watches<E>>,
     of_client: Arc<AtomicUsize>,
@@ -80,7 +82,7 @@ impl<E: Env> Place<E> {
             _watcher: watcher,
             spans: Share::default(),
         };
-        // By default this limit is that of all connections, and means that there is none for one client.
+        // The per-client limit defaults to `connections_max`, which means that no per-client limit applies.
         if others >= per_client_max && per_client_max < connections_max {
             let why = format!("this address has {per_client_max} watchers (limits.connections-per-client-max)");
             return Err(Error::new(Cause::Overloaded, format!("overloaded: {why}")));
@@ -88,7 +90,8 @@ impl<E: Env> Place<E> {
         Ok(place)
     }
 
-    /// Counts the memory of so many spans within `range`, whose boundaries are about as long as its ends.
+    /// Resizes the watcher's memory reservation to hold `spans` spans. Their boundary keys are assumed to be about as
+    /// long as those of `range`.
     pub fn count_spans(&mut self, range: &KeyRange, spans: usize) -> Result<(), Error> {
         let bytes = SPAN_COPIES * spans * (SPAN_BYTES + range.start.len() + range.end.len());
         let why = "overloaded: the node has no memory for the positions of more watchers (limits.memory-max)";

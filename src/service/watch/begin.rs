@@ -1,4 +1,4 @@
-//! Begins a watch: fixes its position, and subscribes to the feed.
+//! Starts a watch: determines its initial position, and subscribes it to the feed.
 
 use std::sync::Arc;
 
@@ -25,13 +25,13 @@ use crate::{
 };
 
 impl<E: Env> Watches<E> {
-    /// Begins a watch. Every write that is sent after this has returned becomes an event.
+    /// Starts a watch. Every write that is sent after this method returns produces an event.
     pub async fn begin(self: &Arc<Self>, subscriber: Subscriber, start: Start, ids: Ids) -> Result<Watcher<E>, Error> {
         self.router.demand_registered()?;
         let caller = &subscriber.caller;
         let is_resumed = matches!(start, Start::Resume(..));
         let whole = start.range();
-        // Once this node knows of the reservation, its feed need not fetch the changes of the etcd layer.
+        // If the etcd layer's range is reserved, leave it out, so that the feed need not fetch its changes.
         let is_reserved = reaches_reserved(&caller.readable(whole.clone())?) && self.router.is_reserved().await?;
         if is_reserved && part_before(&whole).is_none() {
             self.router.demand_unreserved().await?;
@@ -49,7 +49,8 @@ impl<E: Env> Watches<E> {
         let (subscription, now, fed) = self.feeds.subscribe(ranges).await?;
         place.count_spans(&whole, token.spans.boundaries().max(fed.len()))?;
         buggify!(E, Watches, "watch-start-late");
-        // Before this node signs the token: the watcher may leave after the first event, and resume from its `id`.
+        // Verify the old issuer before this node signs the token as its own. The client may disconnect after the first
+        // event and resume from its `id`, which would then be trusted.
         if let Some(issuer) = issuer
             && !self.find_issuer(issuer).await
         {
@@ -65,10 +66,10 @@ impl<E: Env> Watches<E> {
         cursor.send_with_token(&Event::Position, true);
         if is_resumed {
             if cursor.token.lists {
-                // A list needs no revision to go on from, so one event serves for many shards.
+                // Keys that are listed again need no revision to resume from, so one event can cover many shards.
                 cursor.read_again(&whole, 0, |own| own == LOST);
             }
-            // A recovery from a lost majority may have taken back writes that the watcher has seen.
+            // A recovery from quorum loss may have rolled back writes that the watcher has already seen.
             for Span { range, revision } in &now {
                 cursor.read_again(range, *revision, |own| own > *revision && own != UNWATCHED);
             }
@@ -78,8 +79,8 @@ impl<E: Env> Watches<E> {
         Ok(Watcher::new(self.clone(), subscriber, subscription, cursor, place, ids))
     }
 
-    /// Makes this node the issuer of a cursor's tokens, and bounds their length.
-    /// Returns whether the token has changed.
+    /// Makes this node the issuer of the cursor's tokens, and enables abridging if `ids` requires it. Returns whether
+    /// the token changed.
     pub(super) fn sign(&self, cursor: &mut Cursor, ids: Ids) -> bool {
         let cluster = self.cluster_with_issuer();
         if ids == Ids::Bounded && cursor.is_boundary.is_none() {
@@ -89,7 +90,7 @@ impl<E: Env> Watches<E> {
         std::mem::replace(&mut cursor.token.cluster, cluster) != cluster
     }
 
-    /// The position at which a watch begins, and the issuer that the watcher's token names.
+    /// Returns the token at which a watch starts and, for a resumed watch, the issuer of the client's token.
     async fn first_token(&self, caller: &Caller, start: Start) -> Result<(Token, Option<Issuer>), Error> {
         let cluster = self.router.cluster();
         if cluster.is_none() {
@@ -120,12 +121,12 @@ impl<E: Env> Watches<E> {
         Ok((Token { cluster: cluster.0, start: range.start, end: range.end, lists, is_listing: lists, spans }, None))
     }
 
-    /// The parts of `range` that `caller` may watch, ascending.
+    /// Returns the parts of `range` that `caller` may watch, in ascending order.
     fn readable(&self, caller: &Caller, range: KeyRange) -> Result<Vec<KeyRange>, Error> {
         Ok(self.router.without_reserved(caller.readable(range)?))
     }
 
-    /// The keys of a watch that `caller` may read, and its user could not when it began.
+    /// Returns the ranges of a watch that `caller` may read now, but could not read when the watch began.
     pub(super) fn gained(&self, caller: &Caller, token: &Token) -> Vec<KeyRange> {
         let whole = KeyRange { start: token.start.clone(), end: token.end.clone() };
         let unwatched = parts(&token.spans, &whole, |own| own == Some(UNWATCHED));

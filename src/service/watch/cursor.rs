@@ -1,6 +1,6 @@
-//! One watcher's position, and the events that lead it on.
+//! Tracks one watcher's position, and encodes the events that advance it.
 //!
-//! Invariant: each event carries the position that has it and all events before it, and no later one (asserted,
+//! Invariant: each event carries a position that covers this event and all earlier ones, but no later one (asserted,
 //! test `the_token_of_any_event_resumes_without_a_gap_or_a_duplicate`).
 
 use std::{mem, sync::Arc};
@@ -25,31 +25,34 @@ use crate::{
     wire::Span,
 };
 
-/// A longer event is shared with the other watchers, and not copied.
+/// Events up to this size are copied into a watcher's output. Larger ones are shared with other watchers by reference.
 const COPIED_BYTES_MAX: Threshold<usize> = threshold!("copied-event-bytes", 2 << 10);
-/// After more changed ranges than this, the next event has the whole token.
+/// Maximum number of changed ranges in a `step` (a token delta). Beyond that, the next event carries the full token.
 const STEP_RANGES_MAX: Threshold<usize> = threshold!("token-step-ranges", 256);
 
+/// One watcher's resume token, and the encoded events that have not been written yet.
 pub(super) struct Cursor {
     pub token: Token,
-    /// The positions that the watcher must reach before it takes the next entry of its queue.
+    /// Positions that the watcher must catch up to before it takes the next entry from its queue. The next target is
+    /// last.
     targets: Vec<Span>,
-    /// The ranges in which the token has changed since the last event; `None` if the next one needs all of it.
+    /// Ranges in which the token has changed since the last event. `None` if the next event must carry the full token.
     changed: Option<Vec<KeyRange>>,
-    /// Present if the reader may know only `id`, and send it back in a URL or a header.
+    /// Recognizes shard boundaries, in order to abridge the token. Set if the client may see only the `id` field, and
+    /// may send it back in a URL or a header.
     pub is_boundary: Option<Box<IsBoundary>>,
-    /// Whether the token of the last event was short.
+    /// Whether the token at the previous event was short enough to be sent in full with every event.
     was_short: bool,
     pub output: Output,
 }
 
-/// Events that are ready for the connection.
+/// Encoded events that are ready to be written to the connection.
 #[derive(Default)]
 pub(super) struct Output {
     pieces: Vec<Bytes>,
     tail: Vec<u8>,
     pub bytes: usize,
-    /// The events that concern keys.
+    /// Number of key events (changes and listed rows) in this output, for the metrics.
     pub events: u64,
     pub read_agains: u64,
 }
@@ -89,7 +92,7 @@ impl Output {
     }
 }
 
-/// Keeps an item, and so its share of the memory, until its text is written.
+/// Owns an event on behalf of a `Bytes`, so that its memory stays accounted for until its text is written.
 struct Lines(Arc<Item>);
 
 impl AsRef<[u8]> for Lines {
@@ -98,7 +101,7 @@ impl AsRef<[u8]> for Lines {
     }
 }
 
-/// Keeps a long value until its text is written.
+/// Owns a large value on behalf of a `Bytes`, and keeps it alive until its text is written.
 struct LongText(Arc<LongValue>);
 
 impl AsRef<[u8]> for LongText {
@@ -108,13 +111,14 @@ impl AsRef<[u8]> for LongText {
 }
 
 impl Cursor {
-    /// A cursor whose queue has all changes after `targets`.
+    /// Creates a cursor at `token`, for a watcher whose queue receives all changes after `targets`.
     pub fn new(token: Token, mut targets: Vec<Span>) -> Cursor {
         targets.reverse();
         Cursor { token, targets, changed: None, is_boundary: None, was_short: false, output: Output::default() }
     }
 
-    /// Whether the watcher has to ask the stores for changes that its queue lacks.
+    /// Returns whether the watcher must still fetch changes from the stores that are older than its queue. Drops the
+    /// targets that it has reached.
     pub fn is_behind(&mut self) -> bool {
         let spans = &self.token.spans;
         let is_reached = |Span { range, revision }: &mut Span| {
@@ -127,7 +131,7 @@ impl Cursor {
         !self.targets.is_empty()
     }
 
-    /// The positions from which those changes are missing.
+    /// Returns the watcher's positions in all ranges where it is behind its catch-up targets.
     pub fn missing(&self) -> impl Iterator<Item = Span> {
         self.targets.iter().rev().flat_map(|target| {
             self.token.spans.within(&target.range.start, &target.range.end).filter_map(|(start, end, own)| {
@@ -137,7 +141,8 @@ impl Cursor {
         })
     }
 
-    /// The gaps that remain if the changes of `range` after the revision `from` are lost.
+    /// Returns the gaps between revision `from` and the catch-up targets in `range`, for use when those changes are
+    /// lost.
     pub fn gaps(&self, range: &KeyRange, from: u64) -> impl Iterator<Item = Gap> {
         let targets = self.targets.iter().rev().filter(move |target| target.revision > from);
         targets.filter_map(move |Span { range: keys, revision }| {
@@ -145,13 +150,14 @@ impl Cursor {
         })
     }
 
-    /// The first keys that are still to be listed.
+    /// Returns the first range that still has to be listed.
     pub fn unlisted(&self) -> Option<KeyRange> {
         let Token { start, end, is_listing: true, spans, .. } = &self.token else { return None };
         let (start, end, _) = spans.within(start, end).find(|(.., own)| own.is_none())?;
         Some(KeyRange { start: start.to_vec(), end: end.to_vec() })
     }
 
+    /// Advances the token past `entry`, and appends the resulting events to the output.
     pub fn take(&mut self, entry: &Entry) {
         match entry {
             Entry::Change(item) => self.take_change(item),
@@ -169,7 +175,7 @@ impl Cursor {
         }
     }
 
-    /// Sends `listed` if that is all that the list lacks.
+    /// Sends the `listed` event if a list is in progress and no keys remain to be listed.
     pub fn end_list(&mut self) {
         if self.token.is_listing && self.unlisted().is_none() {
             self.token.is_listing = false;
@@ -178,7 +184,7 @@ impl Cursor {
         }
     }
 
-    /// Sends no more events for the keys of `range`.
+    /// Stops sending events for the keys in `range`.
     pub fn unwatch(&mut self, range: &KeyRange) {
         for part in self.own_parts(range, |_| true) {
             self.set(part, Some(UNWATCHED));
@@ -211,13 +217,15 @@ impl Cursor {
         }
     }
 
-    /// A range up to the end of all keys stops before the range of the etcd layer. A client that compares keys as text
-    /// could not use that end.
+    /// Returns the end key to report in an event. A range that ends where the etcd layer's reserved keys begin is
+    /// reported as reaching the end of the watch, because a client that compares keys as text could not use that
+    /// boundary.
     fn shown_end(&self, end: &[u8]) -> Bytes {
         Bytes::copy_from_slice(if end == RESERVED { &self.token.end } else { end })
     }
 
-    /// Moves behind `item`. While more events of its revision follow, only the keys up to `end` move.
+    /// Advances the token past `item`. `end` is set if more events of the same revision follow, and then only the keys
+    /// before it advance.
     fn advance_behind(&mut self, item: &Item, end: Option<&Vec<u8>>) {
         match end {
             None => self.advance(&item.part, item.revision),
@@ -231,11 +239,13 @@ impl Cursor {
         }
         self.advance(range, *from);
         self.read_again(range, *to, |own| own == *from && own < *to);
-        // A replica may remember the changes after a later position.
+        // Keys whose position lies inside the gap may still catch up: a replica may have the changes after that
+        // position.
         self.targets.push(Span { range: range.clone(), revision: *to });
     }
 
-    /// Gives up the changes up to `revision`, for the keys of `range` whose position `is_lost`.
+    /// Sends `read-again` for the keys in `range` whose position satisfies `is_lost`. Those keys then skip to
+    /// `revision`, or are listed again if the watch began with a list.
     pub fn read_again(&mut self, range: &KeyRange, revision: u64, is_lost: impl Fn(u64) -> bool) {
         for lost in joined(self.own_parts(range, |own| own.is_some_and(&is_lost))) {
             planted!(SkipForgotten, {
@@ -250,7 +260,7 @@ impl Cursor {
         }
     }
 
-    /// Notes that the changes of `range` up to `revision` are delivered.
+    /// Records that all changes to `range` up to `revision` have been delivered.
     pub fn advance(&mut self, range: &KeyRange, revision: u64) {
         let is_behind = |own| {
             planted!(SpanGoesBack, return own != UNWATCHED);
@@ -262,7 +272,7 @@ impl Cursor {
         }
     }
 
-    /// The parts of `range` that are in the watch and whose positions fit.
+    /// Returns the parts of `range` that lie within the watch and whose position satisfies `fits`.
     fn own_parts(&self, range: &KeyRange, fits: impl Fn(Option<u64>) -> bool) -> Vec<KeyRange> {
         let own = KeyRange { start: self.token.start.clone(), end: self.token.end.clone() };
         own.shared_with(range).map(|shared| parts(&self.token.spans, &shared, fits)).unwrap_or_default()
@@ -276,8 +286,8 @@ impl Cursor {
         }
     }
 
-    /// Sends an event that has the whole token, for readers that know only `id`. A long token is not repeated, unless
-    /// `has_moved` or the event ends the stream.
+    /// Sends `event` with the full token, for clients that read only the `id` field. A long token that has not changed
+    /// is omitted, unless `has_moved` forces it, as it must for the last event of a stream.
     pub fn send_with_token(&mut self, event: &Event, has_moved: bool) {
         self.changed.take_if(|changed| has_moved || !changed.is_empty());
         self.send(event);
@@ -288,10 +298,12 @@ impl Cursor {
         self.end_event();
     }
 
+    /// Terminates the current event with its position: the full token in `id`, or a delta in `step`.
     fn end_event(&mut self) {
         let is_short = self.token.is_short();
         let was_short = mem::replace(&mut self.was_short, is_short);
-        // The `id` before the first step of a list must be that of a long token, see `put_id`.
+        // When the token becomes long during a list, send one more `id` before switching to steps. That `id` marks the
+        // unlisted keys as lost, see `put_id`.
         let needs_id = is_short || was_short && self.token.is_listing && self.is_boundary.is_some();
         match self.changed.replace(Vec::new()).filter(|_| !needs_id) {
             None => self.put_id(is_short),
@@ -313,8 +325,8 @@ impl Cursor {
         };
         let mut token = self.token.clone();
         if is_long_list {
-            // Rows without an `id` follow. A reader that resumes here must drop them, since the second list would not
-            // mention those that were deleted in between.
+            // The following rows carry no `id`. Mark their keys as lost, so that a client that resumes from here
+            // discards them: the repeated list would not mention rows that were deleted in the meantime.
             for unlisted in self.own_parts(&KeyRange::all(), |own| own.is_none()) {
                 token.spans.set(&unlisted.start, &unlisted.end, Some(LOST));
             }
@@ -324,7 +336,7 @@ impl Cursor {
     }
 }
 
-/// Ascending ranges, with neighbours made one.
+/// Merges adjacent ranges. The input must be sorted.
 pub(super) fn joined(mut ranges: Vec<KeyRange>) -> Vec<KeyRange> {
     ranges.dedup_by(|next, before| {
         let touches = before.end == next.start;

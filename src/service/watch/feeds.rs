@@ -1,5 +1,5 @@
-//! Brings the changes of watched keys from the stores to this node, once for all its watchers. The feed polls the
-//! leaders for the keys that any watcher wants, and puts each change into the queue of those that want it.
+//! Fetches the changes to watched keys from the stores, once for all watchers of this node. The feed long-polls the
+//! shard leaders for every watched key, and pushes each change into the queues of the watchers that cover it.
 
 use std::{
     collections::BTreeMap,
@@ -33,31 +33,36 @@ use crate::{
     wire::{News, Polled, Span},
 };
 
-/// The wait of a poll. A silent store is noticed after about twice this time.
+/// How long a store holds a poll open if it has no changes. An unresponsive store is detected after about twice this
+/// time.
 const WAIT: Duration = Duration::from_secs(1);
-/// With so many short polls under way, ranges without changes gather for a [`BEAT`] before their next one.
+/// Once this many partly filled polls are in flight, idle ranges are batched for one [`BEAT`] before they are polled
+/// again.
 const SHORT_POLLS_MAX: Threshold<usize> = threshold!("short-polls", 64);
+/// How long idle ranges are collected into one batch of polls when many polls are in flight.
 const BEAT: Duration = Duration::from_millis(20);
-/// Searches at once. A dead store may have led thousands of shards.
+/// Maximum number of concurrent searches for a leader or for history. A failed store may have led thousands of shards.
 const SEARCHES_MAX: Threshold<usize> = threshold!("leader-searches", 64);
-/// The least time of a search after a store has named no leader, and after it has not answered.
+/// Minimum duration of a leader search when no leader is known. It paces the retries.
 const PAUSE: Duration = Duration::from_millis(10);
+/// Minimum duration of a leader search after a store has failed to respond.
 const LONG_PAUSE: Duration = Duration::from_millis(100);
 
-/// The feed of a node.
+/// A node's change feed: polls the stores on behalf of all its watchers.
 pub(crate) struct Feeds<E: Env> {
     router: Router<E>,
     stores: Stores<E>,
     hub: Mutex<Hub>,
     pub memory: Arc<Memory>,
-    /// It changes only under the lock of the hub.
+    /// Whether the feed's background task is running. Modified only while `hub` is locked.
     is_running: AtomicBool,
     has_work: Notify,
     searches: Semaphore,
+    /// Source of ids for subscriptions and polls.
     numbers: AtomicU64,
 }
 
-/// A watcher's place in the feed, until it is dropped.
+/// A watcher's registration with the feed. Dropping it unsubscribes.
 pub(crate) struct Subscription<E: Env> {
     feeds: Arc<Feeds<E>>,
     number: u64,
@@ -66,7 +71,7 @@ pub(crate) struct Subscription<E: Env> {
 }
 
 impl<E: Env> Subscription<E> {
-    /// Queues the feed's position, behind all changes up to it.
+    /// Queues the feed's current position, after all changes up to that position.
     pub fn ask_for_position(&self) {
         lock(&self.feeds.hub).report_position(&self.ranges, &self.queue);
     }
@@ -97,8 +102,8 @@ impl<E: Env> Feeds<E> {
         feeds
     }
 
-    /// Adds a watcher of `ranges`. Also returns the present positions, which may reach beyond the ranges, and those
-    /// after which its queue gets all changes.
+    /// Registers a watcher of `ranges`. Returns the subscription, the stores' current positions (which may extend
+    /// beyond `ranges`), and the feed's positions, after which the queue receives every change.
     pub async fn subscribe(
         self: &Arc<Self>,
         ranges: Vec<KeyRange>,
@@ -121,19 +126,21 @@ impl<E: Env> Feeds<E> {
         Ok((Subscription { feeds: self.clone(), number, ranges, queue }, now, fed))
     }
 
-    /// The range of the whole shard, if many other ranges in it are watched.
+    /// Returns the range of the whole shard that contains `range` if many other ranges in it are watched, and otherwise
+    /// `range`.
     fn widened(&self, range: &KeyRange) -> KeyRange {
         let shard = self.router.routes().around(&range.start);
         if shard.covers(range) && lock(&self.hub).is_crowded(&shard) { shard } else { range.clone() }
     }
 
-    /// Finds the leaders of a span, which ends its watchers if that fails.
+    /// Looks up the leaders of `span`, and takes at least `pause` to do so. If the lookup fails, ends the watches on
+    /// those keys.
     async fn find_leader(self: Arc<Self>, span: Span, pause: Duration) -> Done {
         let pause = self.router.env().sleep(pause);
         let _place = self.searches.acquire().await;
         match self.stores.present(&span.range).await {
             Ok(now) => {
-                // Only a recovery from a lost majority lets a revision go back.
+                // A revision decreases only after a recovery from quorum loss. Report that to the watchers as a gap.
                 let mut hub = lock(&self.hub);
                 now.iter().filter(|now| now.revision < span.revision).for_each(|now| hub.skip(span.revision, now));
             }
@@ -143,7 +150,8 @@ impl<E: Env> Feeds<E> {
         Done::Search(span.range)
     }
 
-    /// Finds changes that a leader has forgotten, or skips them.
+    /// Asks the other replicas for changes that the leader no longer has in its history. If none has them, skips them
+    /// and reports a gap.
     async fn find_changes(self: Arc<Self>, span: Span) -> Done {
         let place = self.searches.acquire().await;
         let parts = self.stores.ask_replicas(&span).await;
@@ -164,18 +172,19 @@ impl<E: Env> Feeds<E> {
     }
 }
 
-/// The end of an errand.
+/// The result of a finished poll or search.
 enum Done {
     Poll { number: u64, store: StoreId, spans: Vec<Span>, answer: Option<Vec<Polled>> },
     Search(KeyRange),
 }
 
+/// The feed's background task, which runs the polls and searches. It exits when no keys are watched.
 struct Task<E: Env> {
     feeds: Arc<Feeds<E>>,
     errands: FuturesUnordered<BoxFuture<'static, Done>>,
-    /// Those of them that are polls with fewer than [`POLL_SPANS`].
+    /// Number of polls in flight that carry fewer than [`POLL_SPANS`] spans.
     short_polls: usize,
-    /// The last time at which the due ranges got their polls.
+    /// When the due ranges were last polled.
     last_beat: Instant,
 }
 
@@ -210,7 +219,7 @@ impl<E: Env> Task<E> {
         }
     }
 
-    /// Polls for the `busy` ranges, and for the due ones unless they have to gather.
+    /// Sends polls for the `busy` ranges. Also polls the due ranges, unless they are being held back for batching.
     fn send_polls(&mut self, hub: &mut Hub, mut busy: Vec<KeyRange>) {
         let router = self.feeds.router.clone();
         let now = router.env().now();
@@ -250,7 +259,7 @@ impl<E: Env> Task<E> {
         self.errands.push(poll.boxed());
     }
 
-    /// Takes the result of an errand. Returns the ranges whose next poll must not wait.
+    /// Handles the result of a poll or a search. Returns the ranges that must be polled again immediately.
     fn take(&mut self, hub: &mut Hub, done: Done) -> Vec<KeyRange> {
         let (number, store, spans, answer) = match done {
             Done::Poll { number, store, spans, answer } => (number, store, spans, answer),

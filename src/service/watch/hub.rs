@@ -1,6 +1,7 @@
-//! The state of a node's feed: the watchers, the position in each watched range, and who asks a store for it.
+//! The state of a node's feed: its watchers, its position in each watched range, and the task that is fetching each
+//! range.
 //!
-//! Invariant: each key with a position is due, or belongs to one errand that is under way
+//! Invariant: every key that has a position is either due for a poll or assigned to one task in flight
 //! (asserted in `watch/feeds.rs`).
 
 use std::{cmp::Reverse, sync::Arc};
@@ -14,28 +15,30 @@ use crate::{
     wire::{Changed, Span},
 };
 
-/// With so many separate spans in a shard the feed takes all its keys, so that polls stay short.
+/// Once a shard has this many separately watched spans, the feed follows the whole shard, so that poll requests stay
+/// small.
 const SHARD_SPANS_MAX: Threshold<usize> = threshold!("shard-spans", 8);
 
-/// The errand that asks for the changes of some keys.
+/// The feed task that is currently responsible for fetching the changes to a key range.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Errand {
     #[default]
     None,
-    /// The poll with this number. A later poll of the same shard takes its keys over.
+    /// The poll with this id. A later poll of the same shard takes over its keys.
     Poll(u64),
-    /// A search for the leader, or for a replica that remembers more.
+    /// A search for the shard's leader, or for a replica that has a longer history.
     Search,
 }
 
+/// Tracks the feed's position in each watched range, and dispatches changes to the watchers' queues.
 pub(super) struct Hub {
     watchers: RangeIndex<Arc<Queue>>,
-    /// The revision up to which the queues have got the changes of a key.
+    /// For each key, the revision up to which its changes have been queued. `None` if the feed does not follow the key.
     positions: RangeMap<Option<u64>>,
     errands: RangeMap<Errand>,
-    /// Ranges that wait for a poll.
+    /// Ranges that are waiting for their next poll.
     pub due: Vec<KeyRange>,
-    /// See [`Queue::push`].
+    /// Sequence number of the store response that is being dispatched. See [`Queue::push`].
     round: u64,
     memory: Arc<Memory>,
 }
@@ -46,7 +49,8 @@ impl Hub {
         Hub { watchers: RangeIndex::default(), positions, errands, due: Vec::new(), round: 0, memory }
     }
 
-    /// Adds a watcher. Keys without a position get that of `now`, which stores have reported and which covers `ranges`.
+    /// Registers a watcher of `ranges`. Keys that the feed does not follow yet start at their revision in `now`, which
+    /// must come from the stores and cover `ranges`.
     pub fn subscribe(&mut self, ranges: &[KeyRange], number: u64, queue: &Arc<Queue>, now: &[Span]) {
         for Span { range, revision } in now {
             for new in parts(&self.positions, range, |position| position.is_none()) {
@@ -61,24 +65,26 @@ impl Hub {
         ranges.iter().for_each(|range| self.watchers.remove(range, number));
     }
 
-    /// The positions within `range`.
+    /// Returns the feed's positions within `range`.
     pub fn spans<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = Span> {
         let spans = self.positions.within(&range.start, &range.end);
         spans.filter_map(|(start, end, revision)| Some(Span { revision: revision?, range: range_of(start, end) }))
     }
 
-    /// Lets a watcher know how far the feed has got without a change for it.
+    /// Queues the feed's current position in `ranges`, so that a watcher's token advances even if none of its keys
+    /// changed.
     pub fn report_position(&self, ranges: &[KeyRange], queue: &Queue) {
         queue.push(Entry::Reached(ranges.iter().flat_map(|range| self.spans(range)).collect()), self.round);
     }
 
-    /// Whether the next watcher in this shard should bring a position for all of it.
+    /// Returns whether `shard` has so many separately watched spans that the next subscription should follow the whole
+    /// shard.
     pub fn is_crowded(&self, shard: &KeyRange) -> bool {
         self.positions.within(&shard.start, &shard.end).nth(2 * SHARD_SPANS_MAX.get() - 1).is_some()
     }
 
-    /// The spans of a shard for its next poll. One poll for all of them lets their positions meet. Keys that no watcher
-    /// wants any more lose their positions.
+    /// Returns the spans for the next poll of `shard`, and stops following keys that no longer have a watcher. Polling
+    /// all spans together lets their revisions converge, so that adjacent spans merge.
     pub fn spans_to_poll(&mut self, shard: &KeyRange) -> Vec<Span> {
         let wanted = self.watchers.overlapping(shard).take(SHARD_SPANS_MAX.get()).map(|topic| topic.range.clone());
         let wanted: Vec<_> = wanted.collect();
@@ -99,7 +105,7 @@ impl Hub {
         free.iter().flat_map(|range| self.spans(range)).collect()
     }
 
-    /// Whether each key with a position is due, or belongs to an errand.
+    /// Returns whether every key that has a position is due for a poll or assigned to a task.
     pub fn is_all_asked_for(&self) -> bool {
         let idle = parts(&self.errands, &KeyRange::all(), |errand| errand == Errand::None);
         idle.iter().flat_map(|range| self.spans(range)).all(|span| span.range.without(self.due.clone()).is_empty())
@@ -113,15 +119,15 @@ impl Hub {
         self.errands.set(&range.start, &range.end, errand);
     }
 
-    /// Takes the parts of `range` from `errand` that are still its own.
+    /// Unassigns and returns the parts of `range` that are still assigned to `errand`.
     pub fn release(&mut self, range: &KeyRange, errand: Errand) -> Vec<KeyRange> {
         let own = parts(&self.errands, range, |other| other == errand);
         own.iter().for_each(|range| self.assign(range, Errand::None));
         own
     }
 
-    /// Takes a store's answer: all changes of `range` after `from` and up to `to`. An overtaken poll may have brought
-    /// some of them before.
+    /// Dispatches a store's response, which holds all changes to `range` after revision `from` and up to `to`. Changes
+    /// that an overlapping poll has already delivered are skipped.
     pub fn take_changes(&mut self, range: &KeyRange, from: u64, changes: &[Changed], to: u64) {
         invariant!(
             changes.is_sorted_by_key(|change| change.revision)
@@ -147,7 +153,8 @@ impl Hub {
         }
     }
 
-    /// Moves the keys of `now` that are still at the revision `from` to the present one, without their changes.
+    /// Moves the keys in `now` that are still at revision `from` to the current revision, and queues a gap in place of
+    /// their changes.
     pub fn skip(&mut self, from: u64, now: &Span) {
         self.begin_round();
         for range in parts(&self.positions, &now.range, |position| position == Some(from)) {
@@ -157,13 +164,15 @@ impl Hub {
         }
     }
 
-    /// Ends the watchers of keys that this node cannot reach. Another node may.
+    /// Ends the watches on `range` as unavailable, because this node cannot reach these keys. Another node may be able
+    /// to.
     pub fn give_up(&self, range: &KeyRange, why: &str) {
         let why = why.into();
         self.watchers.watchers(range).for_each(|queue| queue.end(Code::Unavailable, &why));
     }
 
-    /// Cuts off the watchers that are furthest behind, while all together take too much memory.
+    /// Starts dispatching a new store response. While queued events exceed the node's memory limit, evicts the watchers
+    /// with the largest backlog.
     fn begin_round(&mut self) {
         self.round += 1;
         if !self.memory.is_over() {
@@ -181,7 +190,7 @@ fn range_of(start: &[u8], end: &[u8]) -> KeyRange {
     KeyRange { start: start.to_vec(), end: end.to_vec() }
 }
 
-/// The parts of `range` whose values fit.
+/// Returns the sub-ranges of `range` whose value in `map` satisfies `fits`.
 pub(crate) fn parts<V: Copy + Default + PartialEq>(
     map: &RangeMap<V>,
     range: &KeyRange,

@@ -1,10 +1,11 @@
-//! Recognizes tokens from a history that a restore of the whole cluster has discarded.
+//! Detects resume tokens from a history that was discarded by a restore of the whole cluster.
 //!
-//! A cluster that starts from copies of its folders issues the same revisions again, for other writes. The copies were
-//! made while all nodes were stopped, so each run of a node lies entirely before them or entirely after them. A token
-//! therefore names the run that issued it, and its revisions count only if some node still knows of that run.
+//! A cluster that is restored from copies of its data directories reuses revisions for different writes. The copies
+//! were made while all nodes were stopped, so each incarnation of a node lies entirely before or entirely after them. A
+//! token therefore records its *issuer*, the incarnation that issued it, and its revisions are trusted only if some
+//! node still knows that incarnation.
 //!
-//! Invariant: a run is known only from this node's folder or from running nodes, never from a token
+//! Invariant: an issuer is learned only from this node's data directory or from running nodes, never from a token
 //! (test `a_token_outlives_restarts_but_not_a_restore_from_earlier_copies`).
 
 use std::{
@@ -24,18 +25,19 @@ use crate::{
     wire::{Forwarded, Response},
 };
 
-/// The bits of a token's `cluster` that keep the cluster's id when it also names an issuer. Released clients decode and
-/// encode tokens themselves, so a new field would break them.
+/// The bits of a token's `cluster` field that hold the cluster id. The remaining bits hold the issuer. The two share a
+/// field because released clients decode and re-encode tokens, so a new field would break them.
 const CLUSTER_BITS: u64 = (1 << 24) - 1;
-/// Set in each issuer, and in no id of a cluster.
+/// Flag bit that is set in every issuer and in no cluster id, to tell the two apart.
 const HAS_ISSUER: u64 = 1 << 63;
-/// Runs of other nodes that a node remembers.
+/// Maximum number of other nodes' incarnations that a node remembers as token issuers.
 const HEARD_MAX: usize = 4096;
-/// How often a silent store is asked for an issuer, and the time for each round.
+/// Maximum number of attempts to ask an unresponsive store whether it knows an issuer.
 const ROUNDS: usize = 2;
+/// Timeout of one attempt to look up an issuer, and the minimum interval between attempts.
 const ROUND: Duration = Duration::from_millis(800);
 
-/// A hash of one run of a node, from its start to its exit.
+/// Identifies the node incarnation that issued a resume token: a hash of the node and its incarnation number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Issuer(pub u64);
 
@@ -44,8 +46,8 @@ impl Issuer {
         Issuer((xxh3_64_with_seed(&incarnation.0.to_le_bytes(), node.0) | HAS_ISSUER) & !CLUSTER_BITS)
     }
 
-    /// The issuer in the `cluster` of a token; `None` if the token names none.
-    /// Refuses the token of another cluster than `own`.
+    /// Extracts the issuer from a token's `cluster` field, or returns `None` if the field holds only the cluster id.
+    /// Fails if the token belongs to a cluster other than `own`.
     pub fn in_token(cluster: u64, own: ClusterId) -> Result<Option<Issuer>, String> {
         if cluster == own.0 {
             Ok(None)
@@ -59,15 +61,15 @@ impl Issuer {
     }
 }
 
-/// The runs that this node knows of. Cheap to clone.
+/// The token issuers (node incarnations) that this node knows. Cheap to clone.
 #[derive(Clone, Default)]
 pub(crate) struct Issuers(Arc<Mutex<Known>>);
 
 #[derive(Default)]
 struct Known {
-    /// The runs that this node's folder lists, the present one last.
+    /// This node's incarnations, as recorded in its data directory. The current one is last.
     own: Vec<Issuer>,
-    /// Runs of other nodes, the latest last.
+    /// Incarnations of other nodes, oldest first.
     heard: VecDeque<Issuer>,
 }
 
@@ -76,6 +78,7 @@ impl Issuers {
         lock(&self.0).own = own;
     }
 
+    /// Remembers an incarnation of another node, and evicts the oldest one if the list is full.
     pub fn hear(&self, issuer: Issuer) {
         let heard = &mut lock(&self.0).heard;
         if heard.iter().rev().any(|known| *known == issuer) {
@@ -89,13 +92,14 @@ impl Issuers {
 }
 
 impl<E: Env> Watches<E> {
-    /// The `cluster` of the tokens that this node issues.
+    /// Returns the `cluster` field for tokens that this node issues: its current incarnation's hash combined with the
+    /// cluster id.
     pub(super) fn cluster_with_issuer(&self) -> u64 {
         let issuer = *lock(&self.issuers.0).own.last().expect("the folder lists this run");
         issuer.0 | (self.router.cluster().0 & CLUSTER_BITS)
     }
 
-    /// Whether this node knows of the run `issuer`.
+    /// Returns whether this node knows the incarnation `issuer`, without asking other nodes.
     pub(crate) fn knows_issuer(&self, issuer: Issuer) -> bool {
         if self.router.address_book().stores.values().any(|store| Issuer::of(store.node, store.incarnation) == issuer) {
             return true;
@@ -104,7 +108,7 @@ impl<E: Env> Watches<E> {
         known.own.contains(&issuer) || known.heard.contains(&issuer)
     }
 
-    /// Whether any node that answers knows of the run `issuer`.
+    /// Returns whether this node or any reachable store knows the incarnation `issuer`.
     pub(super) async fn find_issuer(&self, issuer: Issuer) -> bool {
         if self.knows_issuer(issuer) {
             return true;
@@ -131,7 +135,8 @@ impl<E: Env> Watches<E> {
                     _ => silent.push(store),
                 }
             }
-            // A call over a broken link fails at once, and the search for a detour takes time.
+            // Wait out the rest of the timeout before retrying: a call over a broken link fails immediately, but
+            // finding a relay takes time.
             if round < ROUNDS && !silent.is_empty() {
                 self.router.env().sleep(ROUND.saturating_sub(self.router.env().now().since(began))).await;
             }

@@ -1,5 +1,5 @@
-//! The events of long values. Each watcher reads its own list and its own missed changes, but all watchers of a node
-//! share the text of one version of a key.
+//! Shares the encoded events of large values between watchers. Each watcher fetches its own list and its own missed
+//! changes, but a node holds the text of each version of a key only once.
 
 use std::{
     collections::BTreeMap,
@@ -19,38 +19,38 @@ use crate::{
     router::LIST_BYTES,
 };
 
-/// The end of the line `data`.
+/// The text that ends an event's `data` line.
 const DATA_END: &str = "}\n";
 
-/// The texts that some watcher has yet to write.
+/// The encoded large values that at least one watcher still has to write, by key and version.
 #[derive(Default)]
 pub(crate) struct LongValues {
     by_version: Mutex<BTreeMap<(Bytes, u64), Weak<LongValue>>>,
     bytes: Arc<AtomicUsize>,
 }
 
-/// The lines of a `put`, up to the fields that differ between watchers.
+/// The encoded `put` event of a large value, up to the fields that differ between watchers.
 pub(crate) struct LongValue {
     text: OnceLock<Box<[u8]>>,
-    /// The memory that a watcher has reserved for the text. It stays reserved until the last watcher is done.
+    /// The memory that a watcher reserved for the text. It is released when the last watcher drops the value.
     pub reserved: OnceLock<Arc<dyn Send + Sync>>,
     all_bytes: Arc<AtomicUsize>,
 }
 
 impl LongValues {
-    /// Bytes of all texts.
+    /// Returns the total size of all encoded large values.
     pub fn bytes(&self) -> usize {
         self.bytes.load(Relaxed)
     }
 
-    /// The length of the text of `value` if it is long and has no text yet; otherwise zero.
+    /// Returns the additional bytes that encoding `value` would take, or zero if it is small or already shared.
     pub fn unshared_bytes(&self, key: &Bytes, version: u64, value: &[u8]) -> usize {
         let is_shared =
             || lock(&self.by_version).get(&(key.clone(), version)).is_some_and(|long| long.strong_count() > 0);
         if value.len() <= LIST_BYTES.get() || is_shared() { 0 } else { text_bytes(key, version, value) }
     }
 
-    /// The lines of `event`: a shared beginning if it has a long value, and the rest.
+    /// Encodes `event`. Returns the shared prefix, if the event has a large value, and the remaining bytes.
     pub(super) fn lines(&self, event: &Event) -> (Option<Arc<LongValue>>, Vec<u8>) {
         match event {
             Event::Put { key, value, version, ttl_ms, listed } if value.len() > LIST_BYTES.get() => {
@@ -69,7 +69,7 @@ impl LongValues {
         let new = || LongValue { text: OnceLock::new(), reserved: OnceLock::new(), all_bytes: self.bytes.clone() };
         let long = known.upgrade().unwrap_or_else(|| Arc::new(new()));
         *known = Arc::downgrade(&long);
-        // Encoding takes milliseconds, for which watchers of other values must not wait.
+        // Unlock before encoding, which takes milliseconds and must not block the watchers of other values.
         drop(by_version);
         long.text.get_or_init(|| {
             let mut text = Vec::with_capacity(text_bytes(key, version, value));
@@ -81,8 +81,8 @@ impl LongValues {
     }
 }
 
-/// The text of a [`LongValue`]. It is written straight to its place, without the copy in base64 that
-/// [`Event::lines`] makes of a binary value.
+/// Writes the text of a [`LongValue`] directly to `out`. This avoids the intermediate base64 copy that [`Event::lines`]
+/// makes of a binary value.
 fn write_text(mut out: impl Write, key: &Bytes, version: u64, value: &[u8]) -> io::Result<()> {
     let empty = Event::Put { key: key.clone(), value: Bytes::new(), version, ttl_ms: None, listed: false };
     let fields = serde_json::to_vec(&Data { value: None, ..empty.data() })?;
@@ -95,7 +95,8 @@ fn write_text(mut out: impl Write, key: &Bytes, version: u64, value: &[u8]) -> i
     Ok(serde_json::to_writer(out, text)?)
 }
 
-/// The length of what [`write_text`] writes. Each watcher that waits for memory asks again, so it escapes nothing.
+/// Returns the number of bytes that [`write_text`] writes, without encoding the value. It has to be cheap, because
+/// every watcher that waits for memory calls it repeatedly.
 fn text_bytes(key: &Bytes, version: u64, value: &[u8]) -> usize {
     let mut without_value = Vec::new();
     write_text(&mut without_value, key, version, &[]).expect("a vector takes all bytes");

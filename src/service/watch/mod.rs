@@ -1,15 +1,17 @@
-//! Watches of plain keys. [`feeds`] polls the leaders once for all watchers of a node. A [`watcher`] turns its queue
-//! into events, and asks the [`stores`] itself for its list and for the changes that are older than the feed.
+//! Watches on plain keys (the etcd layer has its own). The feed in [`feeds`] polls the shard leaders once for all
+//! watchers of a node, and fills a queue for each. A [`watcher`] turns its queue into events. It queries the [`stores`]
+//! directly for its initial list, and for changes that are older than the feed's position.
 //!
 //! Invariants:
-//! - a queue gets, in order, every change of its keys after the position that its subscription has returned, or an
-//!   entry that names the gap (check W);
-//! - positions of the feed come from stores alone, so no token can make other watchers miss a change (by construction);
-//! - the number of polls depends on the shards that are watched, and not on the watchers (by construction);
-//! - no answer of a store waits for a watcher, and a watcher takes the next changes only when its connection has taken
-//!   the last ones (test `a_slow_watcher_is_cut_off_with_a_token_and_slows_no_other`);
-//! - no event leaves after this node has heard that the user may no longer read the keys
-//!   (test `a_user_watches_its_prefixes_for_as_long_as_it_has_them`).
+//! - a watcher's queue receives, in order, every change to its keys after the position that its subscription returned,
+//!   or an entry that describes the gap (check W);
+//! - the feed takes its positions only from stores, so no client's resume token can make other watchers miss a change
+//!   (by construction);
+//! - the number of polls depends on the number of watched shards, not on the number of watchers (by construction);
+//! - a store's response never waits for a watcher, and a watcher dequeues more changes only after its connection has
+//!   accepted the previous ones (test `a_slow_watcher_is_cut_off_with_a_token_and_slows_no_other`);
+//! - no event is sent after this node has learned that the user may no longer read the keys (test
+//!   `a_user_watches_its_prefixes_for_as_long_as_it_has_them`).
 
 mod abridged;
 mod admission;
@@ -46,7 +48,7 @@ pub(crate) use self::{
 };
 use self::{admission::Pools, feeds::Feeds, stores::Stores};
 
-/// The watches of a node.
+/// The watch service of a node: starts watches, and owns the feed and the resource pools that they share.
 pub(crate) struct Watches<E: Env> {
     router: Router<E>,
     stores: Stores<E>,
@@ -59,22 +61,23 @@ pub(crate) struct Watches<E: Env> {
     stop: Signal,
 }
 
-/// The client of a watch.
+/// The client that requested a watch.
 pub(crate) struct Subscriber {
     pub caller: Caller,
-    /// Its rights are looked up again by this token for as long as the watch lasts.
+    /// The client's access token. Permissions are rechecked with it for as long as the watch lasts.
     pub token: Option<access::Token>,
-    /// The number of watchers at its address.
+    /// The number of open watchers from the client's address, shared between all of them.
     pub watchers: Arc<AtomicUsize>,
 }
 
-/// The beginning of a watch.
+/// Where a watch starts.
 pub(crate) enum Start {
-    /// The changes of these keys from now on.
+    /// Streams the changes to this range from now on.
     Now(KeyRange),
-    /// The keys that are there, and their changes.
+    /// Lists the existing keys in this range, and streams their changes.
     List(KeyRange),
-    /// The rest of an earlier watch. If the token was abridged, its spans are still to be expanded.
+    /// Resumes an earlier watch from its token. If the token was abridged, its spans must first be expanded from the
+    /// second field.
     Resume(Token, Option<Box<Abridged>>),
 }
 
@@ -87,12 +90,12 @@ impl Start {
     }
 }
 
-/// The form of the `id` of events.
+/// The format of the resume token in the `id` field of events.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Ids {
-    /// The whole token, which released clients decode in order to apply steps.
+    /// The full token, however long. Released clients decode it in order to apply `step` deltas to it.
     Whole,
-    /// A token that fits into a URL or a header.
+    /// A token that is abridged if necessary, so that it fits into a URL or a header.
     Bounded,
 }
 
@@ -113,7 +116,7 @@ impl<E: Env> Watches<E> {
     }
 }
 
-/// Refuses a watch of `ranges` unless `caller` may read them all.
+/// Returns an error unless `ranges` is non-empty and `caller` may read all of it.
 fn demand_readable(caller: &Caller, ranges: &[KeyRange]) -> Result<(), Error> {
     let denied = |why| Error::denied(format!("{why}, by the user {:?}", caller.name()));
     for range in ranges {

@@ -1,4 +1,4 @@
-//! The changes that wait for one watcher, and the memory of all that wait.
+//! Each watcher's queue of pending changes, and the accounting for the memory of all queues.
 
 use std::{
     collections::VecDeque,
@@ -21,24 +21,26 @@ use crate::{
     wire::{Changed, Found, Happened, Span},
 };
 
-/// Memory of an [`Item`] beside its keys and its text.
+/// Estimated memory of an [`Item`] in bytes, excluding its keys and its encoded text.
 const ITEM_BYTES: usize = 160;
-/// Memory of a place in a queue, which may be half empty.
+/// Bytes charged for one queue slot. Doubled, because the queue's buffer may be only half full.
 const PLACE_BYTES: usize = 2 * size_of::<Entry>();
-/// Places that an empty queue keeps.
+/// Capacity to which a queue shrinks when it becomes empty.
 const PLACES_KEPT: usize = 8;
-/// The least limits for one queue, and for all events of a node.
+/// Lower bound for the byte limit of one watcher's queue.
 const QUEUE_BYTES_MIN: usize = 4 << 10;
+/// Lower bound for the byte limit of all queued events on a node.
 const ALL_BYTES_MIN: usize = 1 << 20;
 
-/// The bytes of all events that wait on this node. An event counts once, however many queues it is in.
+/// Accounts for the memory of all queued events on this node. An event is charged once, however many queues hold it.
 pub(crate) struct Memory {
-    /// Bytes beside those of `long_values`.
+    /// Bytes in use, excluding those in `long_values`.
     used: AtomicUsize,
     pub long_values: LongValues,
-    /// Above this the longest queues are cut off.
+    /// Limit for all queued events. Above it, the watchers with the longest queues are evicted.
     pub bytes_max: usize,
-    /// A watcher that is further behind is cut off. The stores' history is longer, so that it can still resume.
+    /// Limit for one watcher's backlog, above which the watcher is evicted. The stores keep more history than this, so
+    /// it can still resume.
     queue_bytes_max: usize,
 }
 
@@ -53,7 +55,7 @@ impl Memory {
         }
     }
 
-    /// Whether the events that wait take more than their share.
+    /// Returns whether the queued events exceed the node's memory limit.
     pub fn is_over(&self) -> bool {
         self.bytes() > self.bytes_max
     }
@@ -63,26 +65,26 @@ impl Memory {
     }
 }
 
-/// An event, encoded once for all its watchers.
+/// An event that is encoded once and shared by all watchers that receive it.
 pub(crate) struct Item {
-    /// The key that it concerns, or the deleted range.
+    /// The affected key, or the deleted range.
     pub keys: KeyRange,
-    /// Whether it deletes a range.
+    /// Whether the event is a range deletion.
     pub is_range: bool,
-    /// The keys that the store has answered for. Earlier events of these have come before.
+    /// The key range that the store's response covered. All earlier events in this range have already been delivered.
     pub part: Arc<KeyRange>,
     pub revision: u64,
-    /// Whether it is the last one of its revision in `part`.
+    /// Whether this is the last event of its revision within `part`.
     pub is_last: bool,
-    /// The text before `lines`, if the value is long.
+    /// The shared beginning of the encoded event, which precedes `lines`. Set only for a large value.
     pub long: Option<Arc<LongValue>>,
-    /// See [`Event::lines`].
+    /// The encoded event (see [`Event::lines`]), or only its remainder if `long` is set.
     pub lines: Box<[u8]>,
     memory: Arc<Memory>,
 }
 
 impl Item {
-    /// The item of a change; `next` is the one that follows it in the store's answer.
+    /// Encodes a change. `next` is the change that follows it in the store's response.
     pub fn of_change(change: &Changed, next: Option<&Changed>, part: &Arc<KeyRange>, memory: &Arc<Memory>) -> Item {
         let key = change.key.clone();
         let event = match &change.happened {
@@ -97,7 +99,7 @@ impl Item {
         Item::new(&event, keys_of(change), part, change.revision, is_last, memory)
     }
 
-    /// The item of a row in a page of a list.
+    /// Encodes a row from a page of a watch's initial list.
     pub fn of_row(key: Bytes, found: Found, page: &Arc<KeyRange>, revision: u64, memory: &Arc<Memory>) -> Item {
         let keys = KeyRange::of_key(&key);
         let Found { value, version, millis_left } = found;
@@ -121,7 +123,7 @@ impl Item {
         item
     }
 
-    /// Its memory without a long value, which counts by itself.
+    /// Returns the bytes charged for this event. Large values are charged separately.
     fn bytes(&self) -> usize {
         ITEM_BYTES + self.keys.start.len() + self.keys.end.len() + self.lines.len()
     }
@@ -133,7 +135,7 @@ impl Drop for Item {
     }
 }
 
-/// The keys that `change` concerns.
+/// Returns the keys that `change` affects.
 pub(super) fn keys_of(change: &Changed) -> KeyRange {
     match &change.happened {
         Happened::DeleteRange(end) => KeyRange { start: change.key.to_vec(), end: end.to_vec() },
@@ -141,24 +143,24 @@ pub(super) fn keys_of(change: &Changed) -> KeyRange {
     }
 }
 
-/// The feed has skipped changes that no replica remembers.
+/// A span of revisions that the feed skipped, because no replica has their changes any more.
 pub(crate) struct Gap {
     pub range: KeyRange,
-    /// The changes up to this revision have come before.
+    /// Changes up to this revision were delivered before the gap.
     pub from: u64,
-    /// Those after this one follow. It is below `from` if a recovery has taken writes back.
+    /// Changes after this revision follow the gap. Lower than `from` if a recovery rolled back writes.
     pub to: u64,
 }
 
-/// A piece of news for a watcher.
+/// An element of a watcher's queue: an event to send, or an update of its position.
 #[derive(Clone)]
 pub(crate) enum Entry {
     Change(Arc<Item>),
-    /// A row of the watcher's own list.
+    /// A row of the watcher's initial list.
     Row(Arc<Item>),
-    /// All rows of this page have come before.
+    /// Marks the end of a list page: all its rows have been delivered.
     Page(Arc<Span>),
-    /// All changes up to these positions have come before.
+    /// Marks progress: all changes up to these positions have been delivered.
     Reached(Arc<[Span]>),
     Gap(Arc<Gap>),
 }
@@ -174,7 +176,7 @@ impl Entry {
     }
 }
 
-/// The entries that wait for one watcher.
+/// The pending entries of one watcher.
 pub(crate) struct Queue {
     state: Mutex<State>,
     has_news: Notify,
@@ -185,9 +187,9 @@ pub(crate) struct Queue {
 struct State {
     entries: VecDeque<Entry>,
     bytes: usize,
-    /// The round of the last entry.
+    /// Sequence number of the store response that produced the last entry.
     round: u64,
-    /// The reason why it gets no more entries.
+    /// The error code and message with which the queue was closed. A closed queue accepts no more entries.
     end: Option<(Code, Arc<str>)>,
 }
 
@@ -196,8 +198,9 @@ impl Queue {
         Queue { state: Mutex::default(), has_news: Notify::new(), memory }
     }
 
-    /// Adds an entry, or cuts the watcher off if too much is left from earlier rounds. A round is one answer of a
-    /// store, which even the fastest watcher gets all at once.
+    /// Appends an entry, or evicts the watcher if its backlog from earlier rounds exceeds the limit. A round is one
+    /// store response. The limit is not checked within a round, because even the fastest watcher receives a whole
+    /// response at once.
     pub(super) fn push(&self, entry: Entry, round: u64) {
         let mut state = lock(&self.state);
         let is_first = std::mem::replace(&mut state.round, round) != round;
@@ -214,7 +217,7 @@ impl Queue {
         }
     }
 
-    /// Drops the entries of a watcher that reads too slowly.
+    /// Evicts a watcher that reads too slowly: drops its entries and closes its queue.
     pub(super) fn cut_off(&self) {
         let dropped = {
             let mut state = lock(&self.state);
@@ -225,7 +228,7 @@ impl Queue {
         self.end(Code::Slow, &"the watcher reads more slowly than its keys change".into());
     }
 
-    /// Takes no more entries.
+    /// Closes the queue to new entries. If it is already closed, the first reason is kept.
     pub(super) fn end(&self, code: Code, why: &Arc<str>) {
         lock(&self.state).end.get_or_insert_with(|| (code, why.clone()));
         self.has_news.notify_one();
@@ -235,12 +238,12 @@ impl Queue {
         lock(&self.state).bytes
     }
 
-    /// The number of entries.
+    /// Returns the number of queued entries.
     pub fn count(&self) -> usize {
         lock(&self.state).entries.len()
     }
 
-    /// The oldest entry.
+    /// Removes and returns the oldest entry.
     pub fn pop(&self) -> Option<Entry> {
         let mut state = lock(&self.state);
         let entry = state.entries.pop_front()?;
@@ -253,13 +256,13 @@ impl Queue {
         Some(entry)
     }
 
-    /// The reason why the queue has ended, once it is empty.
+    /// Returns the reason why the queue was closed, but only after all its entries have been consumed.
     pub fn ending(&self) -> Option<(Code, Arc<str>)> {
         let state = lock(&self.state);
         state.end.clone().filter(|_| state.entries.is_empty())
     }
 
-    /// Resolves if an entry or the end has come since the last call.
+    /// Waits until an entry is pushed or the queue is closed. Returns immediately if that happened since the last call.
     pub async fn news(&self) {
         self.has_news.notified().await;
     }

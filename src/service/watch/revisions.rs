@@ -1,6 +1,8 @@
-//! Revisions with a special meaning in a token.
+//! Sentinel revisions in a watch's resume token.
 
-/// The revision of keys that the user could not read when the watch began. No change is later.
+/// Marks keys that the user could not read when the watch began. No change has a higher revision, so they produce no
+/// events.
 pub(super) const UNWATCHED: u64 = u64::MAX;
-/// The revision of keys whose position is unknown. No shard has it, so a watcher that resumes there must read again.
+/// Marks keys whose position is unknown. No shard ever reaches this revision, so a watcher that resumes from it
+/// receives `read-again`.
 pub(super) const LOST: u64 = UNWATCHED - 1;

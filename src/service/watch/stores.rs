@@ -1,4 +1,4 @@
-//! The questions that watches ask stores.
+//! The requests that watches send to stores.
 
 use std::time::Duration;
 
@@ -15,16 +15,16 @@ use crate::{
     wire::{Forwarded, News, Poll, Polled, Response, Span},
 };
 
-/// Spans in a poll, about. After each answer all of them are sent again.
+/// Approximate maximum number of spans in one poll. Kept small, because all of them are sent again after each response.
 pub(super) const POLL_SPANS: Threshold<usize> = threshold!("poll-spans", 64);
-/// Shards that one watch asks for their revisions at once.
+/// Maximum number of shards whose current revisions one watch requests concurrently.
 const SHARDS_AT_ONCE: Threshold<usize> = threshold!("watch-shards", 16);
-/// The time for a store's answer, beyond the poll's wait and a tick.
+/// Time allowed for a store's response to a poll, in addition to the poll's wait time and one tick.
 const PATIENCE: Duration = Duration::from_millis(900);
-/// The time for a follower to catch up, when the leader has forgotten changes.
+/// How long a follower may take to catch up when it is polled for changes that the leader no longer has.
 const FOLLOWER_WAIT: Duration = Duration::from_millis(300);
 
-/// The stores, as a watch asks them.
+/// A client for the watch requests to stores.
 #[derive(Clone)]
 pub(super) struct Stores<E: Env> {
     router: Router<E>,
@@ -35,8 +35,8 @@ impl<E: Env> Stores<E> {
         Stores { router }
     }
 
-    /// The present positions in `range`, ascending: every write that is acknowledged by now lies before them. This also
-    /// finds the leaders, and wakes shards that have none.
+    /// Returns the current positions in `range`, in key order. They cover every write that was acknowledged before the
+    /// call. As a side effect, this discovers the leaders and wakes up shards that have none.
     pub async fn present(&self, range: &KeyRange) -> Result<Vec<Span>, Error> {
         let pieces = self.router.routes().cut(range);
         stream::iter(pieces).map(|piece| self.present_in_turn(piece)).buffered(SHARDS_AT_ONCE.get()).try_concat().await
@@ -55,7 +55,8 @@ impl<E: Env> Stores<E> {
         Ok(spans)
     }
 
-    /// The changes of `spans` that `store` knows; `None` without an answer.
+    /// Polls `store` for the changes after `spans`. Returns `None` if the store does not respond or rejects the
+    /// request.
     pub async fn poll(
         &self,
         store: StoreId,
@@ -88,8 +89,9 @@ impl<E: Env> Stores<E> {
         }
     }
 
-    /// Asks all replicas for changes that one has forgotten. Returns the first answer that advances a part of `span`.
-    /// If there is none, it returns the parts that one of them has forgotten, which are lost.
+    /// Polls all replicas for changes that one of them has dropped from its history. Returns the first response that
+    /// advances any part of `span`. If none does, returns the parts that a replica reported as dropped, whose changes
+    /// are lost.
     pub async fn ask_replicas(&self, span: &Span) -> Vec<Polled> {
         let route = self.router.routes().find_before(&span.range.start).cloned();
         let peers = route.map(|route| route.shard.peers).unwrap_or_default();
@@ -109,8 +111,9 @@ impl<E: Env> Stores<E> {
         lost.unwrap_or_default()
     }
 
-    /// The next changes of the first few `spans`, without a wait, for a watcher that is behind the feed. Each part
-    /// comes with the revision that it goes on from. Forgotten changes are lost. Nothing comes while leaders change.
+    /// Fetches the next changes for the first few `spans` without long-polling, for a watcher that is behind the feed.
+    /// Each part is returned with the revision that it continues from. A part that is reported as forgotten is lost.
+    /// The result is empty while leadership is changing.
     pub async fn catch_up(&self, spans: impl Iterator<Item = Span>) -> Result<Vec<(u64, Polled)>, Error> {
         let pieces = spans.flat_map(|Span { range, revision }| {
             let pieces = self.router.routes().cut(&range);

@@ -1,4 +1,4 @@
-//! A cursor and a reader's [`Position`], without a node.
+//! Tests of a cursor against a client's [`Position`], without a node.
 
 use std::sync::Arc;
 
@@ -29,14 +29,15 @@ fn memory() -> Arc<Memory> {
     Arc::new(Memory::new(&Config::default().limits))
 }
 
-/// A token in which the keys have these revisions.
+/// Returns a token in which the n-th key is at the n-th of `revisions`.
 fn token(revisions: impl IntoIterator<Item = Option<u64>>, lists: bool) -> Token {
     let mut spans = RangeMap::default();
     (0..KEYS).zip(revisions).for_each(|(key, revision)| spans.set(&[key], &[key + 1], revision));
     Token { cluster: 1, start: vec![0], end: vec![KEYS], lists, is_listing: lists, spans }
 }
 
-/// The messages of a watch that begins at `token`, after its first one.
+/// Returns the messages that `entries` produce in a watch that starts at `token`, each with the client's resulting
+/// token. Omits the initial `position` event.
 fn messages(token: Token, entries: &[Entry]) -> Vec<(Message, Token)> {
     let mut cursor = Cursor::new(token, Vec::new());
     cursor.send_with_token(&Event::Position, true);
@@ -61,7 +62,7 @@ fn entries(changes: &[Changed]) -> Vec<Entry> {
     changes.iter().enumerate().map(|change| Entry::Change(Arc::new(item(change)))).collect()
 }
 
-/// The changes of one revision: those of a transaction, or a deleted range.
+/// Generates the changes of one revision: either a transaction's deletes or a range deletion.
 fn any_command() -> impl Strategy<Value = Vec<(u8, Happened)>> {
     let keys = proptest::collection::btree_set(0..KEYS, 1..4);
     let transaction = keys.prop_map(|keys| keys.into_iter().map(|key| (key, Happened::Delete)).collect());
@@ -69,7 +70,7 @@ fn any_command() -> impl Strategy<Value = Vec<(u8, Happened)>> {
     prop_oneof![transaction, deletion.prop_map(|(start, end)| vec![(start, Happened::DeleteRange(vec![end].into()))])]
 }
 
-/// The keys that events remove, with repetitions.
+/// Returns the keys that `events` delete, including duplicates.
 fn removed(events: &[Event]) -> Vec<u8> {
     let keys = events.iter().flat_map(|event| match event {
         Event::Delete { key } => key[0]..key[0] + 1,

@@ -1,4 +1,5 @@
-//! A watcher's way through its list, the changes that it has missed, and its queue.
+//! Produces the events of one watch from three sources: its initial list, the changes that predate its subscription,
+//! and its queue.
 
 use std::{collections::VecDeque, mem, pin::pin, sync::Arc, time::Duration};
 
@@ -28,18 +29,19 @@ use crate::{
     wire::{Happened, News, Polled, Span},
 };
 
-/// The time between two events `position`.
+/// Interval between the `position` events that a watcher sends as keep-alives.
 const KEEP_ALIVE: Duration = Duration::from_secs(4);
-/// Bytes that are written at once, about.
+/// Approximate number of event bytes that are batched into one write.
 const OUTPUT_BYTES: Threshold<usize> = threshold!("watch-output-bytes", 16 << 10);
-/// Rows in a page of a list.
+/// Maximum number of rows in one page of a watch's initial list.
 const PAGE_ROWS: Threshold<u32> = threshold!("list-page-rows", 1000);
-/// A fetch that takes longer gives its place up, so that a shard which is down holds up no watcher of another one.
+/// A page fetch that takes longer than this releases its permit, so that an unavailable shard does not block watchers
+/// of other shards.
 const FETCH_MAX: Duration = Duration::from_millis(500);
-/// The pause after a poll that has brought nothing.
+/// Delay before a watcher retries a catch-up poll that returned nothing.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// A watch that has begun.
+/// The server side of one open watch.
 pub(crate) struct Watcher<E: Env> {
     watches: Arc<Watches<E>>,
     subscriber: Subscriber,
@@ -47,23 +49,27 @@ pub(crate) struct Watcher<E: Env> {
     cursor: Cursor,
     place: Place<E>,
     ids: Ids,
-    /// Entries that the watcher has fetched itself. They go before those of its queue.
+    /// Entries that the watcher fetched directly from the stores. They are sent before the entries in its queue.
     fetched: VecDeque<Entry>,
-    /// The memory of those.
+    /// The page permit that accounts for the memory of `fetched`.
     page: Option<Share>,
-    /// The memory that was lacking for the long values of the last page, which is therefore fetched again.
+    /// Bytes for large values that could not be reserved for the last page, or zero. That page was dropped, and is
+    /// fetched again once this much memory is available.
     lacking: usize,
-    /// Entries of the queue that go before the next page of the list, so that neither starves the other.
+    /// Number of queued entries to send before the next page of the list, so that neither changes nor the list starve
+    /// the other.
     before_page: usize,
+    /// When the next `position` event is due.
     next_position: Instant,
-    /// Whether the token has changed since the last event `position`.
+    /// Whether the resume token has changed since the last `position` event.
     has_moved: bool,
     has_ended: bool,
-    /// Whether it watches keys in the range of the etcd layer, which may become reserved.
+    /// Whether the watch overlaps the etcd layer's key range, which must be hidden if it becomes reserved.
     is_exposed: bool,
 }
 
-/// Whether `entry` names a key in the range of the etcd layer. The pages of a list are checked when they are fetched.
+/// Returns whether `entry` would reveal a key in the etcd layer's range. List pages are checked when they are fetched
+/// instead.
 fn names_reserved(entry: &Entry) -> bool {
     match entry {
         Entry::Change(item) => is_reserved_key(&item.keys.start),
@@ -77,7 +83,7 @@ fn borders_on_reserved(range: &KeyRange) -> bool {
     is_reserved_key(&range.start) || is_reserved_key(&range.end)
 }
 
-/// The reason why a watch ends.
+/// The error code and message with which a watch ends.
 struct End(Code, String);
 
 impl From<Error> for End {
@@ -114,7 +120,7 @@ impl<E: Env> Watcher<E> {
         }
     }
 
-    /// The text of the next events; `None` after the last one.
+    /// Waits for the next batch of events and returns it encoded. Returns `None` after the final event.
     pub async fn next(&mut self) -> Option<Vec<Bytes>> {
         if self.has_ended {
             return None;
@@ -140,20 +146,22 @@ impl<E: Env> Watcher<E> {
         Some(output.into_pieces())
     }
 
-    /// Whether a connection that takes nothing should be closed now.
+    /// Returns whether the memory that watchers share is exhausted. In that case a stalled connection should be closed
+    /// to free its part.
     pub fn is_in_the_way(&self) -> bool {
         let Pools { pages, long_values, .. } = &self.watches.pools;
         self.watches.feeds.memory.is_over() || pages.is_used_up() || long_values.is_used_up()
     }
 
-    /// The connection is closed because it takes nothing.
+    /// Records in the metrics that the connection was closed because the client stopped reading.
     pub fn count_stall(&self) {
         if !self.has_ended {
             self.watches.metrics.watch_ended(Code::Slow.into());
         }
     }
 
-    /// The closer the token is to the present, the surer it is that a store remembers the rest.
+    /// Advances the token to the feed's position before the final event. The more recent the token, the more likely a
+    /// store still has the history to resume from it.
     fn take_last_position(&mut self) {
         self.subscription.ask_for_position();
         if let Some(entry @ Entry::Reached(_)) = self.subscription.queue.pop().filter(|_| self.fetched.is_empty()) {
@@ -161,7 +169,7 @@ impl<E: Env> Watcher<E> {
         }
     }
 
-    /// Makes at least one event.
+    /// Waits until the cursor's output holds at least one event.
     async fn fill(&mut self) -> Result<(), End> {
         loop {
             self.check_rights()?;
@@ -200,6 +208,8 @@ impl<E: Env> Watcher<E> {
         }
     }
 
+    /// Rechecks the user's permissions if they may have changed. Fails if the user has lost access to watched keys, or
+    /// has gained access to keys that the watch skips.
     fn check_rights(&mut self) -> Result<(), Error> {
         let caller = self.watches.access.caller(self.subscriber.token.as_ref());
         let is_same = match (&caller, &self.subscriber.caller) {
@@ -217,7 +227,8 @@ impl<E: Env> Watcher<E> {
         Ok(())
     }
 
-    /// False if it has stopped before the first of `fetched`, which needs [`Self::hide_reserved`].
+    /// Encodes pending entries until the output is full or none are left. Returns `false` if it stopped at an entry
+    /// that needs [`Self::hide_reserved`] first, which it leaves at the front of `fetched`.
     fn take_entries(&mut self) -> bool {
         while self.cursor.output.bytes < OUTPUT_BYTES.get() {
             let Some(entry) = self.fetched.pop_front().or_else(|| self.pop_queue()) else { break };
@@ -230,7 +241,7 @@ impl<E: Env> Watcher<E> {
         true
     }
 
-    /// Stops watching the range of the etcd layer if that is reserved by now, and returns whether it is.
+    /// Stops watching the etcd layer's key range if that range has become reserved. Returns whether it is reserved.
     async fn hide_reserved(&mut self) -> Result<bool, Error> {
         let is_reserved = self.watches.router.is_reserved().await?;
         if is_reserved {
@@ -248,9 +259,9 @@ impl<E: Env> Watcher<E> {
         self.subscription.queue.pop()
     }
 
+    /// Sends a `position` event, and updates the memory reservation for the token's spans.
     fn send_position(&mut self, now: Instant) -> Result<(), Error> {
         self.next_position = now + KEEP_ALIVE;
-        // The version of the cluster may have risen since the watch began.
         self.has_moved |= self.watches.sign(&mut self.cursor, self.ids);
         self.cursor.send_with_token(&Event::Position, mem::take(&mut self.has_moved));
         let token = &self.cursor.token;
@@ -258,17 +269,20 @@ impl<E: Env> Watcher<E> {
             .count_spans(&KeyRange { start: token.start.clone(), end: token.end.clone() }, token.spans.boundaries())
     }
 
-    /// Waits for the memory of a page, and returns that for its long values. `None` if a keep-alive is due first.
+    /// Waits for a page permit and for memory for the page's large values, and returns the latter. Returns `None` if a
+    /// keep-alive becomes due first.
     async fn reserve_page(&mut self) -> Option<Share> {
         let (env, pools) = (self.watches.router.env(), &self.watches.pools);
-        // In this order, a watcher that waits with a long value keeps no page from other watchers.
+        // Reserve the large values first, so that a watcher that waits for their memory does not hold a page permit
+        // that others need.
         let both = async { (pools.long_values.wait_for(self.lacking).await, pools.pages.wait_for(1).await) };
         let (for_long_values, page) = within(env, self.next_position.since(env.now()), both).await?;
         self.page = Some(page);
         Some(for_long_values)
     }
 
-    /// The page that `request` fetches, and the place that stands for its memory until that is counted.
+    /// Runs `request` under a fetch permit, which covers the response's memory until the caller has accounted for it.
+    /// Returns the response and the permit, or no permit if the request outlasted [`FETCH_MAX`].
     fn fetched_by<F: Future>(&self, request: F) -> impl Future<Output = (F::Output, Option<Share>)> + use<E, F> {
         let watches = self.watches.clone();
         async move {
@@ -282,10 +296,12 @@ impl<E: Env> Watcher<E> {
         }
     }
 
-    /// Enlarges `reserved` for so many bytes of long values. If that fails, their page must be dropped.
+    /// Grows `reserved` to cover `bytes` of large values. Returns `false` if the pool lacks the memory, in which case
+    /// the caller must drop the page.
     fn reserve_long_values(&mut self, reserved: &mut Share, bytes: usize) -> bool {
         let pool = &self.watches.pools.long_values;
-        // One slow watcher does not take all, unless two such texts would take several times the pool.
+        // Cap the reservation at half the pool, so that one slow watcher cannot block all others. Take the whole pool
+        // only if two such pages would exceed it several times over.
         self.lacking = if bytes > 2 * pool.size() { pool.size() } else { bytes.min(pool.size() / 2) };
         if pool.resize(reserved, self.lacking.max(reserved.size())).is_err() {
             return false;
@@ -294,7 +310,8 @@ impl<E: Env> Watcher<E> {
         true
     }
 
-    /// Leaves `reserved` to the fetched long values that have no reservation yet.
+    /// Attaches `reserved` to the fetched large values that have no reservation yet, so that it is held until they are
+    /// dropped.
     fn keep_reserved(&self, reserved: Share) {
         if reserved.size() == 0 {
             return;
@@ -309,6 +326,7 @@ impl<E: Env> Watcher<E> {
         }
     }
 
+    /// Fetches the next page of the initial list into `fetched`.
     async fn list(&mut self, range: KeyRange) -> Result<(), Error> {
         if let Some(mut reserved) = self.reserve_page().await {
             let (page, _place) = self.fetched_by(self.watches.router.list(&range, PAGE_ROWS.get())).await;
@@ -317,7 +335,7 @@ impl<E: Env> Watcher<E> {
             let has_reached =
                 borders_on_reserved(&span.range) || rows.last().is_some_and(|(key, _)| is_reserved_key(key));
             if self.is_exposed && has_reached && self.hide_reserved().await? {
-                // The next page ends before that range.
+                // Discard this page. The next one will end before the reserved range.
                 return Ok(());
             }
             let memory = &self.watches.feeds.memory.clone();
@@ -334,6 +352,7 @@ impl<E: Env> Watcher<E> {
         Ok(())
     }
 
+    /// Fetches into `fetched` the next changes that lie between the watcher's token and the start of its queue.
     async fn catch_up(&mut self) -> Result<(), Error> {
         let Some(mut reserved) = self.reserve_page().await else { return Ok(()) };
         let deadline = self.watches.router.env().now() + self.watches.limits.request_deadline;
@@ -360,7 +379,7 @@ impl<E: Env> Watcher<E> {
         }
     }
 
-    /// Bytes of the long values in `news` that no other watcher holds.
+    /// Returns the encoded size of the large values in `news` that no other watcher already holds.
     fn unshared_bytes(&self, news: &News) -> usize {
         let News::Changes(changes, _) = news else { return 0 };
         let long_values = &self.watches.feeds.memory.long_values;
@@ -371,6 +390,8 @@ impl<E: Env> Watcher<E> {
         bytes.sum()
     }
 
+    /// Appends a catch-up response to `fetched`: its changes after revision `from`, or gaps if no replica has them any
+    /// more.
     fn fetch(&mut self, from: u64, Polled { range, news, .. }: Polled) {
         let News::Changes(changes, revision) = news else {
             return self.fetched.extend(self.cursor.gaps(&range, from).map(|gap| Entry::Gap(Arc::new(gap))));
