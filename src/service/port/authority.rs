@@ -1,44 +1,49 @@
-//! Overwrites the `:authority` of each call before `h2` reads it. `h2` resets a call whose authority is no host and port,
-//! and gRPC's C core sends such a one for a target of several nodes. No handler reads the field.
+//! Overwrites the `:authority` of each call before `h2` parses it. `h2` resets a call whose authority is not a host and
+//! port, and gRPC's C core sends such a value when its target lists several nodes. No handler reads the field.
 //!
-//! The value keeps its encoded length, so no frame changes its size. The entry in HPACK's dynamic table gets no longer,
-//! since encoders use the Huffman code where that is no longer than the text. So the client's indexes stay valid.
+//! The value keeps its encoded length, so frame sizes do not change. Its entry in HPACK's dynamic table does not grow,
+//! because encoders use the Huffman code only where it is no longer than the plain text. The client's table indexes
+//! therefore stay valid.
 
-/// The place of `:authority` in HPACK's static table, and that name as text and in the Huffman code.
+/// Index of `:authority` in HPACK's static table.
 const AUTHORITY: u64 = 1;
+/// The header name `:authority`, as plain text and Huffman-encoded.
 const NAMES: [&[u8]; 2] = [b":authority", &[0xb8, 0x3b, 0x53, 0x39, 0xec, 0x32, 0x7d, 0x7f]];
-/// The letter X, and its Huffman code, which has eight bits.
+/// The byte that overwrites the value: the letter X as plain text, and its Huffman code, which is exactly eight bits
+/// long.
 const FILLERS: [u8; 2] = [b'X', 0xfc];
 
-/// The meaning of an integer.
+/// What an HPACK integer encodes.
 #[derive(Clone, Copy)]
 enum Integer {
-    /// That of a whole field in a table, or the size of the dynamic table.
+    /// An integer with no string after it: the table index of a complete field, or a size update of the dynamic table.
     Alone,
-    /// Of a name in a table; zero if the name follows.
+    /// The table index of a header name, or zero if the name follows as a literal.
     NameIndex,
-    /// Of a string.
+    /// The length of a string literal.
     Length(Text),
 }
 
+/// Properties of the HPACK string literal that is being parsed.
 #[derive(Clone, Copy)]
 struct Text {
     is_name: bool,
     is_huffman: bool,
-    /// Of a name: whether it equals `:authority` so far. Of a value: whether it belongs to that name.
+    /// For a name, whether it matches `:authority` so far. For a value, whether its name was `:authority`.
     is_authority: bool,
 }
 
-/// The position in the header blocks of a connection (RFC 7541, section 6). `h2` refuses those that are malformed.
+/// The state of the HPACK parser (RFC 7541, section 6). It validates nothing, because `h2` rejects malformed header
+/// blocks.
 #[derive(Clone, Copy, Default)]
 enum Position {
     #[default]
     Field,
-    /// Before the length of a string.
+    /// Expecting the length of a string literal.
     String { is_name: bool, is_authority: bool },
-    /// In the further bytes of an integer.
+    /// Reading the continuation bytes of an integer.
     Integer { kind: Integer, value: u64, shift: u32 },
-    /// In a string, of which so many bytes are left.
+    /// Reading a string literal, with the number of bytes that remain.
     Text(Text, u64),
 }
 
@@ -46,7 +51,7 @@ enum Position {
 pub(super) struct Authority(Position);
 
 impl Authority {
-    /// Goes past some bytes of a header block.
+    /// Consumes the next bytes of a header block, and overwrites any `:authority` value in them.
     pub fn overwrite(&mut self, block: &mut [u8]) {
         for byte in block {
             self.0 = match self.0 {
@@ -78,7 +83,7 @@ impl Authority {
     }
 }
 
-/// The position after the first byte of an integer, which has so many `bits` of it.
+/// Returns the parser state after `first`, the first byte of an integer with a prefix of `bits` bits.
 fn integer(kind: Integer, first: u8, bits: u32) -> Position {
     let all = (1 << bits) - 1;
     let value = u64::from(first) & all;

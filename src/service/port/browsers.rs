@@ -1,11 +1,11 @@
-//! Keeps web pages away from the ports that speak HTTP. Any page can make its visitor's browser send requests to
-//! addresses that only the visitor can reach, and the browser adds the visitor's certificate and token.
+//! Protects the HTTP ports from foreign web pages. Any page can make its visitor's browser send requests to addresses
+//! that only the visitor can reach, and the browser attaches the visitor's certificate and token.
 //!
 //! | attack | defence |
 //! |---|---|
 //! | a form, `fetch` or `<script src>` of another site | `Sec-Fetch-Site`, and for writes `Origin` |
 //! | `<script src>` over plain HTTP, where browsers send neither header | two response headers |
-//! | DNS rebinding, which gives the node the page's own origin | `Host` must be no name that a stranger can own |
+//! | DNS rebinding, which gives the node the page's own origin | `Host` must not be a name that an attacker can own |
 
 use std::{collections::BTreeSet, net::Ipv4Addr, sync::Arc};
 
@@ -20,21 +20,22 @@ use crate::{
     env::Env,
 };
 
-/// The console sends this header. A page of another origin can add it only after a CORS preflight, which no node
-/// grants. `X-Requested-With` would not do, since Android's WebView adds that to the requests of every page.
+/// Header by which the web console marks its requests. A cross-origin page can add it only after a CORS preflight,
+/// which no node grants. `X-Requested-With` would not work, since Android's WebView adds it to the requests of every
+/// page.
 const SAME_ORIGIN: HeaderName = HeaderName::from_static("matrixkv-same-origin");
 const FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 const FETCH_DESTINATION: HeaderName = HeaderName::from_static("sec-fetch-dest");
 const RESOURCE_POLICY: HeaderName = HeaderName::from_static("cross-origin-resource-policy");
 
-/// Public DNS has no names with these endings.
+/// Domain suffixes that do not exist in public DNS, so an attacker cannot own such a name.
 const PRIVATE_ENDINGS: [&str; 4] = [".localhost", ".internal", ".svc", ".cluster.local"];
 
-/// Checks the requests of a node's ports.
+/// Rejects HTTP requests that a foreign web page may have made a browser send.
 #[derive(Clone)]
 pub(crate) struct BrowserGuard {
     own_hosts: Arc<BTreeSet<String>>,
-    /// `None` for a port that never asks for a token.
+    /// The node's users. `None` for a port that never requires a token.
     access: Option<Arc<Access>>,
 }
 
@@ -43,7 +44,7 @@ impl BrowserGuard {
         BrowserGuard { own_hosts: Arc::new(config.own_hosts()), access }
     }
 
-    /// The refusal of a request from `caller`, if a foreign page may have sent it.
+    /// Returns a 403 response if a foreign web page may have sent `request`. `caller` is the client's address.
     pub(super) fn refusal<E: Env>(
         &self,
         env: &E,
@@ -54,12 +55,13 @@ impl BrowserGuard {
         if protocol == Protocol::Monitor {
             return None;
         }
-        // etcd's gateway refuses every call from a page by itself, in its own format.
+        // etcd's JSON gateway rejects all requests from web pages itself, in its own error format.
         if protocol != Protocol::Etcd && is_cross_site(request) {
             return Some(forbidden("a page of another site may neither read nor change anything here"));
         }
         let host = host_name(request.headers.get(header::HOST)?);
-        // With TLS a rebound name fails the handshake. Containers run no browser, and Docker resolves many names for them.
+        // With TLS, a rebound name fails the handshake. Clients in containers are exempt: they run no browser, and
+        // Docker resolves many aliases for them.
         if self.is_safe_host(&host) || env.has_tls() || self.demands_token() || env.is_container(caller) {
             return None;
         }
@@ -81,19 +83,21 @@ impl BrowserGuard {
             || PRIVATE_ENDINGS.iter().any(|ending| host.ends_with(ending))
     }
 
-    /// A page has no token. Its first request must get 401 then, or the console could not ask its user for one.
+    /// Returns whether clients need a token. A foreign page has none, so the `Host` check can be skipped. It must be,
+    /// because the console prompts for a token only after a 401.
     fn demands_token(&self) -> bool {
         self.access.as_ref().is_some_and(|access| matches!(access.caller(None), Caller::Stranger(_)))
     }
 }
 
-/// Makes a browser drop a response that a page of another origin embeds.
+/// Adds the headers that make a browser discard the response if a cross-origin page embeds it.
 pub(super) fn forbid_embedding(response: &mut HeaderMap) {
     response.insert(header::X_CONTENT_TYPE_OPTIONS, const { HeaderValue::from_static("nosniff") });
     response.insert(RESOURCE_POLICY, const { HeaderValue::from_static("same-origin") });
 }
 
-/// Whether a browser sends the request for a page of another origin. Other programs send neither header.
+/// Returns whether a browser sent the request on behalf of a cross-origin page, based on `Sec-Fetch-Site` and `Origin`.
+/// Other clients send neither header.
 fn is_cross_site(request: &Parts) -> bool {
     let text = |name: HeaderName| request.headers.get(name).map(|value| value.to_str().unwrap_or_default());
     let is_read = matches!(request.method, Method::GET | Method::HEAD);
@@ -102,15 +106,16 @@ fn is_cross_site(request: &Parts) -> bool {
         let follows_link = is_read && is_console && text(FETCH_DESTINATION).is_none_or(|kind| kind == "document");
         return !matches!(site, "same-origin" | "none") && !follows_link;
     }
-    // Over plain HTTP a browser sends only `Origin`, and a proxy may have replaced the `Host` to compare it with. A read
-    // with that header needs no check, since the browser hides its response from the page, and a preflight gets 405.
+    // Over plain HTTP a browser sends only `Origin`, and a proxy may have rewritten the `Host` that it is compared
+    // with. Only writes need the check: the browser hides the response to a cross-origin read, and a preflight is
+    // rejected with 405 anyway.
     let may_write = !is_read && request.method != Method::OPTIONS;
     let is_other_host = |origin: &str| origin.split_once("://").map(|(_, host)| host) != text(header::HOST);
     may_write && text(header::ORIGIN).is_some_and(is_other_host) && !request.headers.contains_key(SAME_ORIGIN)
 }
 
-/// The host of the header in lower case, without its port and a final dot. Of an IPv6 address only the bracket
-/// remains, which is a name without dots.
+/// Returns the name in a `Host` header in lower case, without the port and the trailing dot. An IPv6 address is reduced
+/// to its opening bracket, which passes as a name without dots.
 fn host_name(header: &HeaderValue) -> String {
     let text = String::from_utf8_lossy(header.as_bytes());
     let host = text.split(':').next().unwrap_or_default();

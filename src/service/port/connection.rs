@@ -1,4 +1,4 @@
-//! A connection as its protocol gets it, and the way in which it ends.
+//! An accepted connection as it is passed to a protocol, and its graceful close.
 
 use std::{future::pending, io, time::Duration};
 
@@ -10,26 +10,27 @@ use crate::{
     env::{Env, Signal, within},
 };
 
-/// While a port closes, a client that sends nothing for this long is not in the midst of a request.
+/// While a port is closing, a client that sends nothing for this long is assumed not to be in the middle of a request.
 const QUIET: Duration = Duration::from_millis(100);
-/// While a port closes, this is the longest wait for a client to stop sending.
+/// While a port is closing, the maximum time to wait for a client to stop sending.
 const LINGER_MAX: Duration = Duration::from_secs(1);
 
 /// An accepted connection.
 pub(crate) struct Connection<E: Env> {
     pub stream: Guarded<E>,
-    /// The host of its client.
+    /// The client's host address.
     pub client: String,
     pub(super) env: E,
     pub(super) ends: Ends,
-    /// `limits.request-deadline`.
+    /// Maximum time to wait for the client to close its side: `limits.request-deadline`.
     linger_max: Duration,
 }
 
-/// The signals that end a connection.
+/// The signals that tell a connection to close.
 pub(super) struct Ends {
     pub closing: Signal,
-    /// On a connection beyond the limits: a newer one needs its place.
+    /// Raised when a newer connection needs this one's slot. Set only on a spare connection, which was accepted beyond
+    /// the limits.
     pub evicted: Option<Signal>,
 }
 
@@ -55,13 +56,14 @@ impl<E: Env> Connection<E> {
         Connection { stream, client, env, ends, linger_max: limits.request_deadline }
     }
 
-    /// Raised when the port closes, for a shutdown or an outage. The protocol then answers what it has begun, and ends.
+    /// Returns the signal that is raised when the port closes for a shutdown or an outage. The protocol should then
+    /// finish the requests in flight and return.
     pub fn closing(&self) -> Signal {
         self.ends.closing.clone()
     }
 
-    /// Ends the connection, and drops what its client still sends. The kernel resets a connection that is closed with
-    /// unread bytes, and a client that sends all before it reads would then never see its last answers.
+    /// Closes the connection, and discards whatever the client still sends. The kernel resets a connection that is
+    /// closed with unread bytes, so a client that sends everything before it reads would never see its last responses.
     pub async fn close(self) {
         let Connection { stream, env, ends, linger_max, .. } = self;
         let mut stream = stream.into_inner();

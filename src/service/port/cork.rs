@@ -1,5 +1,6 @@
-//! Gathers what a connection writes in one poll into one system call. `h2` flushes its socket after each DATA frame of
-//! more than a few hundred bytes, so the responses to concurrent reads would each cost a call and a packet.
+//! Coalesces everything that a connection writes during one poll into one system call. `h2` flushes its socket after
+//! each DATA frame of more than a few hundred bytes, so the responses to concurrent reads would each cost a system call
+//! and a packet.
 
 use std::{
     future::poll_fn,
@@ -11,15 +12,16 @@ use std::{
 
 use tokio::io::{AsyncRead, AsyncWrite, BufWriter, ReadBuf};
 
-/// Bytes that are gathered at most.
+/// Maximum number of bytes that are buffered before they are written to the socket.
 const BUFFER_BYTES: usize = 32 << 10;
 
-/// A byte stream of any world.
+/// A byte stream, either real or simulated.
 pub(super) trait Socket: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send + 'static> Socket for T {}
 
-/// A socket that only [`Self::drive`] flushes. A reference to it reads and writes.
+/// A buffered socket that ignores flushes, except for those of [`Self::drive`]. Reads and writes go through a shared
+/// reference.
 pub(super) struct Corked(Mutex<BufWriter<Box<dyn Socket>>>);
 
 impl Corked {
@@ -31,12 +33,12 @@ impl Corked {
         self.0.lock().expect("no holder panics")
     }
 
-    /// Runs `connection` until it ends or the socket fails, and flushes after each poll. A connection that ends well
-    /// has shut the socket down, which writes the rest.
+    /// Polls `connection` until it finishes or the socket fails, and flushes after each poll. No final flush is needed:
+    /// a connection that finishes cleanly has shut down the socket, which writes the remaining bytes.
     pub async fn drive(&self, mut connection: Pin<&mut impl Future>) {
         poll_fn(|context| {
             let has_ended = connection.as_mut().poll(context).is_ready();
-            // A flush that is pending wakes this task, as the connection's own writes do.
+            // A pending flush needs no handling: it wakes this task, just as the connection's own writes do.
             let has_failed = matches!(Pin::new(&mut *self.lock()).poll_flush(context), Poll::Ready(Err(_)));
             if has_ended || has_failed { Poll::Ready(()) } else { Poll::Pending }
         })

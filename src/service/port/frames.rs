@@ -1,29 +1,31 @@
-//! Finds the ends of HTTP/2's frames. `h2` has no timeout for a frame, and does not tell a stalled client from an idle
-//! one. The header blocks among them get their [authority](super::authority) overwritten.
+//! Tracks HTTP/2 frame boundaries in a client's bytes. `h2` has no timeout for a partial frame, and cannot distinguish
+//! a stalled client from an idle one. Header blocks also get their [authority](super::authority) overwritten here.
 
 use super::authority::Authority;
 
-/// Bytes of the preface with which a client begins.
+/// Length of the HTTP/2 client connection preface.
 const PREFACE_BYTES: usize = 24;
-/// Bytes before each payload: its length in three, its type, its flags, and its stream.
+/// Length of an HTTP/2 frame header: three bytes of payload length, then type, flags and stream id.
 const HEAD_BYTES: usize = 9;
 const HEADERS: u8 = 1;
 const CONTINUATION: u8 = 9;
 const END_HEADERS: u8 = 4;
-/// The flags of a HEADERS frame whose block follows a byte with the length of its padding, and five with its priority.
+/// Flag of a HEADERS frame whose header block is preceded by one byte with the padding length.
 const PADDED: u8 = 8;
+/// Flag of a HEADERS frame whose header block is preceded by five bytes of priority.
 const PRIORITY: u8 = 0x20;
 
-/// The position in the bytes of a client.
+/// An incremental parser that tracks where the HTTP/2 frames in a client's byte stream begin and end.
 pub(super) struct Frames {
     head: [u8; HEAD_BYTES],
-    /// Bytes of `head` that have arrived.
+    /// Number of bytes of `head` that have been received.
     head_bytes: usize,
-    /// Bytes that are missing of the last payload, or of the preface.
+    /// Number of bytes of the current payload, or of the preface, that have not been received yet.
     missing: usize,
-    /// Whether a further frame must follow the last one: the rest of its headers, or the settings after the preface.
+    /// Whether another frame must follow the current one: a CONTINUATION of its headers, or the SETTINGS after the
+    /// preface.
     is_continued: bool,
-    /// Bytes at the end of the last payload that are padding.
+    /// Number of padding bytes at the end of the current payload.
     padding: usize,
     authority: Authority,
 }
@@ -40,12 +42,13 @@ impl Frames {
         }
     }
 
-    /// Whether the client is in the midst of something.
+    /// Returns whether the client has sent an incomplete frame, header block or preface.
     pub fn has_part(&self) -> bool {
         self.head_bytes > 0 || self.missing > 0 || self.is_continued
     }
 
-    /// Goes past `bytes`. Returns whether something whole has ended in them.
+    /// Consumes `bytes`, and overwrites any `:authority` value in them. Returns whether they completed a frame that
+    /// needs no continuation.
     pub fn pass(&mut self, mut bytes: &mut [u8]) -> bool {
         let mut has_ended = false;
         while !bytes.is_empty() {

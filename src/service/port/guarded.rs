@@ -1,6 +1,7 @@
-//! A client's byte stream, whose reads fail when the client stalls in the midst of a request.
+//! A client's byte stream whose reads time out if the client stalls in the middle of a request.
 //!
-//! The rule is strict by default: any byte begins a request, until the protocol says that the request is whole.
+//! The default is strict: any received byte starts the timeout, which runs until the protocol reports that the request
+//! is complete.
 
 use std::{
     io::{self, IoSlice},
@@ -18,49 +19,53 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
 use crate::{config::Limits, env::Env};
 
-/// A request that is not whole gets more time whenever so many more bytes have arrived. A slow link so carries a long
-/// request, and a client that sends a byte now and then keeps no connection.
+/// The timeout of an incomplete request restarts each time this many more bytes have arrived. A slow link can thus
+/// deliver a large request, but a client that trickles single bytes cannot hold a connection.
 const PROGRESS_BYTES: usize = 16 << 10;
-/// Bytes that are read ahead while an answer is streamed. After them the client counts as one that has closed its side.
+/// Maximum number of bytes that are read ahead while a response is streamed. Beyond that, the client is treated as if
+/// it had half-closed the connection.
 const READ_AHEAD_BYTES: usize = 4 << 10;
 
-/// How far the present request of a connection has come, as its stream and its protocol share it.
+/// The progress of a connection's current request, shared between its stream and its protocol.
 #[derive(Default)]
 pub(crate) struct Progress {
-    /// Bytes that have arrived since the last request has ended.
+    /// Bytes received since the previous request ended.
     bytes: AtomicUsize,
-    /// Whether the protocol works on a request. It reads the body, if there is one, under a deadline of its own.
+    /// Whether the protocol is handling a request. The protocol reads any body under its own deadline, so the stall
+    /// timeout is off.
     is_in_request: AtomicBool,
-    /// Whether a request has ended since the stream has last started its timer.
+    /// Whether a request has ended since the stream last started its stall timer.
     has_ended: AtomicBool,
-    /// Whether the last answer has no known end.
+    /// Whether the latest response is a stream of unknown length.
     is_streaming: AtomicBool,
-    /// Whether the present request must end when its client closes its side.
+    /// Whether the current request must be cancelled if the client half-closes the connection.
     needs_listener: AtomicBool,
-    /// Wakes the connection when another task has read the end of a request.
+    /// Wakes the connection's task when another task has read the end of a request.
     connection: AtomicWaker,
 }
 
 impl Progress {
-    /// The request, or its head, is whole.
+    /// Records that a request, or at least its headers, has arrived in full. Suspends the stall timeout.
     pub fn begin_request(&self) {
         self.is_in_request.store(true, Relaxed);
     }
 
-    /// The next bytes begin another request.
+    /// Records that the current request has ended, so that the next bytes belong to a new one.
     pub fn end_request(&self) {
         self.is_in_request.store(false, Relaxed);
         self.has_ended.store(true, Relaxed);
         self.bytes.store(0, Relaxed);
     }
 
-    /// As [`Self::end_request`], for the task of a stream whose answer has begun.
+    /// Ends a request whose body was read by another task after the response had begun, and wakes the connection's
+    /// task.
     pub(super) fn end_streamed_request(&self) {
         self.end_request();
         self.connection.wake();
     }
 
-    /// The protocol waits for bytes, and has a part of the next request or not.
+    /// Records that the protocol is waiting for input. `has_part` is whether it has already buffered part of the next
+    /// request, in which case the stall timeout applies.
     pub fn await_request(&self, has_part: bool) {
         if self.is_in_request() || !has_part {
             self.end_request();
@@ -85,20 +90,21 @@ impl Progress {
     }
 }
 
-/// The stream of a connection.
+/// A connection's stream, with timeouts for stalled requests and for clients that abandon a streamed response.
 pub(crate) struct Guarded<E: Env> {
     env: E,
     stream: E::Stream,
     progress: Arc<Progress>,
-    /// `limits.header-timeout`.
+    /// How long a partial request may make no progress: `limits.header-timeout`.
     stall_max: Duration,
-    /// Ends the wait for a request. It was started when the request had so many times [`PROGRESS_BYTES`].
+    /// The stall timer of the current request, and the multiple of [`PROGRESS_BYTES`] that had arrived when it started.
     stall: Option<(usize, BoxFuture<'static, ()>)>,
+    /// How long a streamed response may be idle after the client has half-closed the connection:
     /// `limits.request-deadline`.
     silence_max: Duration,
-    /// Ends a streamed answer whose client has closed its side. Each write stops it.
+    /// Timer that aborts a streamed response after the client has half-closed the connection. Each write resets it.
     silence: Option<BoxFuture<'static, ()>>,
-    /// Bytes that were read ahead of the protocol.
+    /// Bytes that were read ahead and not yet returned to the protocol.
     unread: Vec<u8>,
 }
 
@@ -113,7 +119,7 @@ impl<E: Env> Guarded<E> {
         &self.progress
     }
 
-    /// The first `N` bytes of the connection, which later reads return again.
+    /// Returns the first `N` bytes of the connection without consuming them.
     pub(super) async fn peek<const N: usize>(&mut self) -> io::Result<[u8; N]> {
         let mut first = [0; N];
         self.stream.read_exact(&mut first).await?;
@@ -121,17 +127,17 @@ impl<E: Env> Guarded<E> {
         Ok(first)
     }
 
-    /// The common name in the client's certificate, once a byte was read.
+    /// Returns the common name in the client's certificate. Available only after the first byte has been read.
     pub(super) fn certified_name(&self) -> Option<String> {
         E::certified_name(&self.stream)
     }
 
-    /// The stream without the guard, for an answer that watches its client itself.
+    /// Returns the underlying stream, for a caller that monitors the client itself.
     pub(super) fn into_inner(self) -> E::Stream {
         self.stream
     }
 
-    /// Fails if the request that has begun has not come further in time.
+    /// Returns a timeout error if a partial request has made no progress in time. Otherwise stays pending.
     fn poll_stall(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let bytes = self.progress.bytes();
         if bytes == 0 || self.progress.is_in_request() {
@@ -146,7 +152,7 @@ impl<E: Env> Guarded<E> {
         Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "a request did not end (limits.header-timeout)")))
     }
 
-    /// Reads ahead of the protocol, to find the end of the client's bytes.
+    /// Returns whether the client has closed its side. Reads ahead of the protocol to detect the EOF.
     fn has_client_closed(&mut self, context: &mut Context<'_>) -> io::Result<bool> {
         let mut bytes = [0; 512];
         let mut ahead = ReadBuf::new(&mut bytes);
@@ -155,14 +161,15 @@ impl<E: Env> Guarded<E> {
         }
         if !ahead.filled().is_empty() {
             self.unread.extend(ahead.filled());
-            // The protocol may wait for these very bytes.
+            // Wake the task, because the protocol may be waiting for the bytes that were just consumed.
             context.waker().wake_by_ref();
         }
         Ok(ahead.filled().is_empty())
     }
 
-    /// Fails if the client of a streamed answer has closed its side, and the answer has been silent for as long as any
-    /// request may take. A client that is gone looks the same as one that waits, and hyper reads nothing meanwhile.
+    /// Fails if the client of a streamed response has half-closed the connection, and nothing has been written for a
+    /// full request deadline. A client that has disconnected looks the same as one that is still waiting, and hyper
+    /// does not read during the response.
     fn check_listener(&mut self, context: &mut Context<'_>) -> io::Result<()> {
         if self.silence.is_none() && self.unread.len() < READ_AHEAD_BYTES && !self.has_client_closed(context)? {
             return Ok(());
@@ -188,7 +195,7 @@ impl<E: Env> AsyncRead for Guarded<E> {
         } else if Pin::new(&mut self.stream).poll_read(context, out)?.is_pending() {
             return self.poll_stall(context);
         }
-        // Only the task of the connection changes it.
+        // A separate load and store is safe, because only the connection's task modifies the counter.
         self.progress.bytes.store(self.progress.bytes() + out.filled().len() - before, Relaxed);
         Poll::Ready(Ok(()))
     }
@@ -213,7 +220,8 @@ impl<E: Env> AsyncWrite for Guarded<E> {
         self.stream.is_write_vectored()
     }
 
-    /// hyper flushes in each poll of a connection, also if it has written nothing.
+    /// Flushes, and checks whether the client has disconnected. The check is here because hyper flushes on every poll
+    /// of a connection, even if it wrote nothing.
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(Pin::new(&mut self.stream).poll_flush(context))?;
         if self.progress.needs_listener.load(Relaxed) {

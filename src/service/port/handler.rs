@@ -1,4 +1,4 @@
-//! The interface of a protocol on HTTP.
+//! The interface that an HTTP-based protocol implements.
 
 use std::{future::pending, sync::Arc};
 
@@ -9,57 +9,61 @@ use hyper_util::service::TowerToHyperService;
 
 use crate::error::Error;
 
-/// The client of a connection.
+/// The identity of a connection's client.
 pub(crate) struct Client<'a> {
-    /// Its host.
+    /// The client's host address.
     pub address: &'a str,
-    /// The common name in its certificate. Only etcd's port reads it.
+    /// The common name in the client's TLS certificate. Only the etcd port sets and uses it.
     pub certified_name: Option<String>,
 }
 
-/// Answers the requests of one connection.
+/// Handles the HTTP requests of one connection.
 pub(crate) trait Handler: Send + Sync + 'static {
-    /// The answer to `request`.
+    /// Returns the response to `request`.
     fn answer(&self, request: Request) -> impl Future<Output = Response> + Send;
 
-    /// The refusal of `request` on a connection beyond the limits; `None` for a probe, which is served there.
+    /// Returns the response that rejects `request` with `error` on a connection beyond the limits, or `None` if it is a
+    /// health probe, which is served anyway.
     fn refuse_unless_probe(&self, request: &Request, error: Error) -> Option<Response>;
 
-    /// Whether a client whose head begins with these bytes tries again after a closed connection, but not after a 503.
+    /// Returns whether the client whose request begins with these bytes retries after a closed connection, but not
+    /// after a 503.
     fn prefers_close(_head: &[u8]) -> bool {
         false
     }
 
-    /// Whether `request` waits for other clients, and takes something for its own. On HTTP/1 it then ends as soon as its
-    /// client closes its side, since a client that has gone looks the same.
+    /// Returns whether `request` waits for other clients in order to acquire something, such as a lock. On HTTP/1 such
+    /// a request is cancelled as soon as its client half-closes the connection, since that is indistinguishable from a
+    /// disconnect.
     fn needs_listener(&self, _: &Request) -> bool {
         false
     }
 
-    /// Resolves when the protocol wants the connection closed at once.
+    /// Resolves when the protocol wants the connection to be closed immediately.
     fn given_up(&self) -> impl Future<Output = ()> + Send {
         pending()
     }
 }
 
-/// A handler behind a pointer. hyper is compiled for each type of handler, so all but that of the API share this one.
+/// The dyn-compatible form of [`Handler`]. hyper is compiled once per handler type, so all handlers except that of the
+/// HTTP API use this one.
 pub(crate) trait AnyHandler: Send + Sync + 'static {
-    /// See [`Handler::answer`].
+    /// Returns the response to `request`.
     fn answer(self: Arc<Self>, request: Request) -> BoxFuture<'static, Response>;
 
-    /// See [`Handler::refuse_unless_probe`].
+    /// Rejects `request` unless it is a health probe. See [`Handler::refuse_unless_probe`].
     fn refuse_unless_probe(&self, request: &Request, error: Error) -> Option<Response>;
 
-    /// See [`Handler::needs_listener`].
+    /// Returns whether `request` is cancelled when its client half-closes. See [`Handler::needs_listener`].
     fn needs_listener(&self, _: &Request) -> bool {
         false
     }
 
-    /// See [`Handler::given_up`].
+    /// Resolves when the protocol wants the connection to be closed immediately.
     fn given_up(&self) -> BoxFuture<'_, ()>;
 }
 
-/// An [`AnyHandler`] as a [`Handler`].
+/// Adapts an [`AnyHandler`] to the [`Handler`] trait.
 pub(super) struct Erased(pub Arc<dyn AnyHandler>);
 
 impl Handler for Erased {
@@ -80,7 +84,7 @@ impl Handler for Erased {
     }
 }
 
-/// The routes of a tool's port. All of them are cheap, so all count as probes.
+/// Serves the routes of a tool port. All of them are cheap, so all are treated as health probes.
 impl AnyHandler for Router {
     fn answer(self: Arc<Self>, request: Request) -> BoxFuture<'static, Response> {
         TowerToHyperService::new(Router::clone(&self)).call(request).map(|Ok(answer)| answer).boxed()

@@ -1,4 +1,4 @@
-//! Serves HTTP/1.1 on a connection. hyper runs over the Env's streams and clock, so the simulator uses it too.
+//! Serves HTTP/1.1 on a connection. hyper runs on the `Env`'s streams and clock, so the simulator exercises it too.
 
 use std::{
     convert::Infallible,
@@ -42,30 +42,33 @@ use crate::{
     status::NodeStatus,
 };
 
-/// When the server stops, an idle connection stays for this time. A busy client sends a request meanwhile, and its
-/// answer announces the close. Otherwise that request would cross the close, with an unknown outcome.
+/// How long an idle connection stays open after the server stops. A busy client sends another request in that time, and
+/// the response announces the close. Otherwise that request would race with the close, and its outcome would be
+/// unknown.
 const LAST_REQUEST: Duration = Duration::from_millis(250);
-/// The time for the head of a request on a spare connection.
+/// Timeout for a request's headers on a spare connection (one accepted beyond the limits, for health probes).
 const SPARE_HEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The state that the connections of a port share.
+/// The HTTP server state that all connections of a port share.
 pub(super) struct Server {
     pub limits: Limits,
     protocol: Protocol,
     status: Arc<NodeStatus>,
     browsers: BrowserGuard,
     buffers: Buffers,
-    /// The header `Keep-Alive`, if the port closes idle connections.
+    /// Value of the `Keep-Alive` response header. `None` if the port does not close idle connections.
     keep_alive: Option<HeaderValue>,
-    /// Each [`Takeover`] keeps a clone until it ends.
+    /// Each running [`Takeover`] holds a clone of this sender, so that a shutdown can wait for all of them.
     streaming: mpsc::Sender<Infallible>,
 }
 
-/// An extension of a response that writes its body itself, for as long as its client stays. hyper gives such a
-/// connection up, since its buffers would take most of a watcher's memory. It then no longer counts as a connection.
+/// A response extension that takes the connection over from hyper, and streams the body itself until the client
+/// disconnects. Watches use it, because hyper's buffers would make up most of a watcher's memory. The stream then no
+/// longer counts against the connection limits.
 pub(crate) struct Takeover<E: Env>(Arc<Mutex<Option<Writer<E>>>>);
 
-/// Gets the stream, the head of the answer, and whether the client reads a body in chunks.
+/// Writes a response that has taken over its connection. The arguments are the stream, the encoded response head, and
+/// whether to use chunked encoding.
 type Writer<E> = Box<dyn FnOnce(<E as Env>::Stream, Vec<u8>, bool) -> BoxFuture<'static, ()> + Send>;
 
 impl<E: Env> Clone for Takeover<E> {
@@ -80,21 +83,21 @@ impl<E: Env> Takeover<E> {
     }
 }
 
-/// The state that the requests of a connection share.
+/// The state that all requests of one HTTP/1 connection share.
 struct Exchange<'a, E: Env, H> {
     server: &'a Server,
     env: &'a E,
-    /// The host of the client.
+    /// The client's host address.
     client: &'a str,
     handler: &'a H,
     progress: &'a Arc<Progress>,
     is_spare: bool,
-    /// The answer that takes the connection over, with its head and whether it is chunked.
+    /// Set by a response that takes over the connection: its writer, its encoded head, and whether its body is chunked.
     takeover: OnceLock<(Takeover<E>, Vec<u8>, bool)>,
 }
 
 impl Server {
-    /// The receiver ends when the server is dropped and no [`Takeover`] is left.
+    /// Creates a server, and a receiver that closes once the server is dropped and every [`Takeover`] has finished.
     pub fn new(protocol: Protocol, owner: &PortOwner) -> (Arc<Server>, mpsc::Receiver<Infallible>) {
         let (limits, status) = (owner.limits.clone(), owner.status.clone());
         let keep_alive = protocol.closes_idle_connections().then(|| keep_alive(&limits));
@@ -113,7 +116,7 @@ impl Server {
         )
     }
 
-    /// Serves a connection until it ends.
+    /// Serves a connection until it closes or a response takes it over.
     pub async fn serve<E: Env, H: Handler>(self: Arc<Self>, mut connection: Connection<E>, handler: H) {
         let Connection { stream, env, ends, client, .. } = &mut connection;
         let (limits, progress, is_spare) = (&self.limits, stream.progress().clone(), ends.evicted.is_some());
@@ -126,7 +129,8 @@ impl Server {
             is_spare,
             takeover: OnceLock::new(),
         };
-        // hyper's timeout also runs while a connection is idle. The guard of the stream ends a head that has begun.
+        // hyper's header timeout also runs while a connection is idle, so it is set only where idle connections should
+        // close. The guarded stream times out partial headers in any case.
         let idle_max = if is_spare {
             Some(limits.header_timeout.min(SPARE_HEADER_TIMEOUT))
         } else {
@@ -142,9 +146,9 @@ impl Server {
                 .max_headers(limits.headers_max)
                 .max_header_size(limits.header_bytes_max)
                 .max_buf_size(limits.header_bytes_max.max(BUFFER_MIN))
-                // A client may close its side after its last request, and wait for the answer.
+                // A client may half-close the connection after its last request, and still wait for the response.
                 .half_close(true)
-                // The header `date` would need a wall clock.
+                // The `Date` header would need a wall clock.
                 .auto_date_header(false)
                 .serve_connection(TokioIo::new(&mut metered), service);
             let mut served = pin!(served);
@@ -194,7 +198,7 @@ impl<E: Env, H: Handler> Exchange<'_, E, H> {
         let knows_chunks = head.version != Version::HTTP_10;
         let wish = head.headers.get(header::CONNECTION);
         let asks_to_stay = wish.is_some_and(|wish| wish.as_bytes().eq_ignore_ascii_case(b"keep-alive"));
-        // A read of the body would ask such a client to send it.
+        // Reading the body would send `100 Continue`, which makes such a client transmit it.
         let awaits_leave = head.headers.contains_key(header::EXPECT);
         let lent = (!body.is_end_stream()).then(|| Lent::new(body));
         let mut refusal = self.server.browsers.refusal(self.env, self.server.protocol, self.client, &head);
@@ -212,7 +216,8 @@ impl<E: Env, H: Handler> Exchange<'_, E, H> {
         };
         self.progress.set_needs_listener(false);
         let may_stay = match lent.filter(|body| !body.is_end_stream()) {
-            // The call is a stream in both directions, and goes on reading.
+            // The handler still holds the body: this is a bidirectional stream, which keeps reading after it has
+            // responded.
             Some(rest) if rest.is_kept() => {
                 rest.report_end_to(self.progress.clone());
                 true
@@ -224,7 +229,8 @@ impl<E: Env, H: Handler> Exchange<'_, E, H> {
             }
         };
         self.progress.set_streaming(answer.body().size_hint().exact().is_none());
-        // At a shutdown a pool would keep its connection until that breaks under a write.
+        // Also announce the close during a shutdown. Otherwise a client's pool would reuse the connection until it
+        // breaks in the middle of a write.
         if !may_stay || self.is_spare || self.server.status.is_stopping() {
             answer.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
@@ -232,14 +238,14 @@ impl<E: Env, H: Handler> Exchange<'_, E, H> {
             && !answer.headers().contains_key(header::CONNECTION)
             && let Some(keep_alive) = &self.server.keep_alive
         {
-            // Without `Connection: keep-alive`: at a shutdown hyper would add a second, contrary line.
+            // Do not add `Connection: keep-alive`: during a shutdown hyper would add a second, contradictory header.
             answer.headers_mut().insert("keep-alive", keep_alive.clone());
         }
         if answer.status() == StatusCode::SERVICE_UNAVAILABLE {
             answer.headers_mut().entry(header::RETRY_AFTER).or_insert(HeaderValue::from_static("1"));
         }
         if is_read {
-            // An answer from a cache would not be linearizable.
+            // A cached response would not be linearizable.
             answer.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
         }
         forbid_embedding(answer.headers_mut());
@@ -251,14 +257,15 @@ impl<E: Env, H: Handler> Exchange<'_, E, H> {
     }
 }
 
-/// The header `Keep-Alive`, which makes a pool drop an idle connection a second before this node closes it. A write
-/// that crosses the close has an unknown outcome for its client. Some pools take a timeout of zero for none.
+/// Returns the `Keep-Alive` header that makes a client's pool drop an idle connection one second before this node
+/// closes it. A write that races with the close would have an unknown outcome. The timeout is never zero, which some
+/// pools treat as unlimited.
 fn keep_alive(limits: &Limits) -> HeaderValue {
     let seconds = limits.header_timeout.as_secs().saturating_sub(1).max(1);
     format!("timeout={seconds}").try_into().expect("it has only letters, digits and an equals sign")
 }
 
-/// Runs `connection` until it ends, or until its handler has set `cell`.
+/// Polls `connection` until it finishes, or until its handler has set `cell`.
 fn until_set<T>(
     cell: &OnceLock<T>,
     mut connection: Pin<&mut impl Future<Output = hyper::Result<()>>>,
@@ -269,7 +276,7 @@ fn until_set<T>(
     })
 }
 
-/// The head of an answer whose body has no known length.
+/// Encodes the status line and headers of a response whose body has no known length.
 fn head_of(answer: &Response, is_chunked: bool) -> Vec<u8> {
     let mut head = match is_chunked {
         true => b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n".to_vec(),
@@ -287,7 +294,7 @@ fn too_many_connections() -> Error {
     Error::new(Cause::Overloaded, "too many connections (limits.connections-max, limits.connections-per-client-max)")
 }
 
-/// The answer to a head for which there is no memory. No handler has seen its request.
+/// Returns the raw 503 response for a request whose headers do not fit into memory. No handler has seen the request.
 fn no_memory() -> String {
     let body = format!(r#"{{"key":"","error":"{Full}","code":"no-memory"}}"#);
     let head = "HTTP/1.1 503 Service Unavailable\r\ncontent-type: application/json\r\nconnection: close";

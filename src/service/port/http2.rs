@@ -1,4 +1,5 @@
-//! Serves HTTP/2 on a connection. Nothing here is generic, so it is compiled once for all worlds.
+//! Serves HTTP/2 on a connection. Nothing here is generic over `Env`, so it is compiled once for both the server and
+//! the simulator.
 
 use std::{
     convert::Infallible,
@@ -27,19 +28,21 @@ use super::{
 };
 use crate::{config::Limits, env::Signal};
 
-/// Bytes that one call may send ahead of what the node has read and counted, by the node's memory. A long request takes
-/// a round trip for each window.
+/// Bounds for the flow-control window of one call, which is chosen by the node's memory limit. The window caps the
+/// bytes that a client can send before the node has accounted for them. A large request takes one round trip per
+/// window.
 const CALL_WINDOW_BYTES: RangeInclusive<usize> = 64 << 10..=512 << 10;
-/// The window of a connection is so many times that of a call. `h2` closes a connection whose unread frames, at 256
-/// bytes each, exceed half of its window, and one call may fill its own window with keep-alives of 7 bytes.
+/// Size of a connection's flow-control window, as a multiple of a call's window. `h2` closes a connection whose unread
+/// frames, counted as 256 bytes each, exceed half of its window, and a single call may fill its own window with 7-byte
+/// keep-alives.
 const WINDOWS_OF_CALLS: usize = 128;
-/// Bytes of a call's responses that may wait for its client, beside the last response.
+/// Response bytes that may be buffered for one call, in addition to its latest response.
 const SEND_BUFFER_BYTES: usize = 16 << 10;
 
-/// Runs a task.
+/// A function that spawns a future as a task.
 pub(super) type Spawn = Arc<dyn Fn(BoxFuture<'static, ()>) + Send + Sync>;
 
-/// Serves a connection until it ends. After `closing` the calls under way are answered first.
+/// Serves an HTTP/2 connection until it closes. Once `closing` is raised, finishes the calls in flight and shuts down.
 pub(super) async fn serve(
     socket: Box<dyn Socket>,
     progress: Arc<Progress>,
@@ -52,7 +55,7 @@ pub(super) async fn serve(
     let socket =
         Corked::new(Box::new(Framed { socket, progress, frames: Frames::new(), is_broken: is_broken.clone() }));
     let service = service_fn(|request: Request<Incoming>| {
-        // A browser speaks HTTP/2 to a port with TLS. Only a `GET` can be embedded, and gRPC has none.
+        // Browsers use HTTP/2 on a TLS port. A page can embed only a `GET`, which gRPC never uses.
         let is_page = request.method() == http::Method::GET;
         handler.clone().answer(request.map(Body::new)).map(move |mut response| {
             if is_page {
@@ -68,7 +71,7 @@ pub(super) async fn serve(
     builder
         .auto_date_header(false)
         .max_concurrent_streams(calls_max)
-        // A client whose deadlines pass together cancels all its calls at once.
+        // A client whose deadlines expire together may cancel all its calls at the same time.
         .max_pending_accept_reset_streams(calls_max as usize)
         .max_header_list_size(limits.header_bytes_max as u32)
         .initial_connection_window_size((window * WINDOWS_OF_CALLS) as u32)
@@ -86,11 +89,11 @@ pub(super) async fn serve(
     }
 }
 
-/// Runs each call of a connection in a task of its own.
+/// A hyper executor that runs each call of a connection in its own task.
 #[derive(Clone)]
 struct Calls {
     spawn: Spawn,
-    /// Whether a call was dropped before its end, as happens when the node exits.
+    /// Set if a call was dropped before it completed, as happens when the node exits.
     is_broken: Arc<AtomicBool>,
 }
 
@@ -101,17 +104,18 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Calls {
 }
 
 pin_project! {
-    /// `h2` resets a call that is dropped with the code CANCEL. etcd's Go client then sends it again, also a write that
-    /// has happened. It does not after a broken connection, so such a call breaks its connection first.
+    /// A call that breaks its connection if it is dropped unfinished. Otherwise `h2` would reset it with CANCEL, and
+    /// etcd's Go client would retry it, even a write that was already applied. That client does not retry after a
+    /// broken connection.
     struct Call<F> {
-        // Fields are dropped in this order.
+        // Fields are dropped in order, so the guard breaks the connection before `h2` can reset the call.
         guard: BreaksConnection,
         #[pin]
         call: F,
     }
 }
 
-/// `None` once the call has ended.
+/// Marks the connection as broken when dropped. Disarmed with `None` once the call has completed.
 struct BreaksConnection(Option<Arc<AtomicBool>>);
 
 impl Drop for BreaksConnection {
@@ -131,7 +135,8 @@ impl<F: Future<Output = ()>> Future for Call<F> {
     }
 }
 
-/// A socket that tells its guard where frames end, and writes nothing once it is broken.
+/// A socket that reports HTTP/2 frame boundaries to the stall timeout, and fails all writes once the connection is
+/// marked broken.
 struct Framed {
     socket: Box<dyn Socket>,
     progress: Arc<Progress>,
@@ -176,11 +181,11 @@ mod tests {
     use super::*;
     use crate::{config::Config, env::Raise, mutex::lock};
 
-    /// A node that exits drops its tasks in any order. Here the call goes first.
+    /// An exiting node drops its tasks in any order. This test drops the call before its connection.
     #[test]
     fn a_call_that_is_dropped_breaks_its_connection_and_is_not_reset() {
         const RESET: u8 = 3;
-        // The preface, empty settings, and the headers of `POST /` on the first stream.
+        // The preface, an empty SETTINGS frame, and the headers of `POST /` on stream 1.
         let request = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0\0\0\x03\x01\x05\0\0\0\x01\x83\x86\x84";
         let (mut client, server) = duplex(4096);
         let (limits, closing) = (Config::default().limits, Raise::new());

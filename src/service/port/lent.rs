@@ -1,4 +1,5 @@
-//! The body of a request, which its connection takes back once the handler has answered.
+//! A request body that the connection shares with its handler, so that it can drain the rest after the handler has
+//! responded.
 
 use std::{
     future::poll_fn,
@@ -14,17 +15,19 @@ use hyper::body::{Body, Frame, Incoming, SizeHint};
 use super::guarded::Progress;
 use crate::env::{Env, within};
 
-/// So much of a refused body is dropped to keep its connection, if it arrives within [`DISCARD_PATIENCE`].
+/// Maximum size of an unread body that is discarded in order to keep the connection open. It must arrive within
+/// [`DISCARD_PATIENCE`].
 const DISCARD_BYTES_MAX: usize = 64 << 10;
 const DISCARD_PATIENCE: Duration = Duration::from_millis(100);
 
+/// A request body that both the handler and its connection hold. Clones share the same body.
 #[derive(Clone)]
 pub(super) struct Lent(Arc<Mutex<State>>);
 
 struct State {
-    /// `None` after its end.
+    /// The underlying body. `None` once it has been read to the end.
     body: Option<Incoming>,
-    /// Hears of the end, if that comes after the answer has begun.
+    /// Notified when the body ends, if that happens after the response has begun.
     progress: Option<Arc<Progress>>,
 }
 
@@ -33,19 +36,20 @@ impl Lent {
         Lent(Arc::new(Mutex::new(State { body: Some(body), progress: None })))
     }
 
-    /// Whether the handler still has the body.
+    /// Returns whether the handler still holds the body.
     pub fn is_kept(&self) -> bool {
         Arc::strong_count(&self.0) > 1
     }
 
-    /// Ends the request when the handler has read the body.
+    /// Arranges for the request in `progress` to end once the handler has read the whole body.
     pub fn report_end_to(&self, progress: Arc<Progress>) {
         let mut state = self.lock();
         state.progress = Some(progress);
         state.report_end();
     }
 
-    /// Drops the rest of the body if that is cheap. Returns whether the body has ended.
+    /// Reads and discards the rest of the body if it is small and arrives promptly. Returns whether the body was read
+    /// to the end.
     pub async fn discard<E: Env>(mut self, env: &E) -> bool {
         let discarding = async {
             let mut bytes = 0;

@@ -1,5 +1,5 @@
-//! Bounds the read buffers of all connections of a port. hyper's buffer grows with a long head and after a read that
-//! fills it, and stays until the connection ends.
+//! Bounds the total size of the read buffers of a port's connections. hyper grows its buffer for long request headers
+//! and after any read that fills it, and does not shrink it until the connection closes.
 
 use std::{
     io::{self, IoSlice},
@@ -16,17 +16,18 @@ use crate::{
     config::Limits,
 };
 
-/// Bytes of hyper's first buffer, which is also its smallest.
+/// Initial and minimum size of hyper's read buffer, in bytes.
 pub const BUFFER_MIN: usize = 8192;
-/// Bytes of a read that does not make the buffer grow.
+/// A read of at most this many bytes does not make hyper grow its buffer.
 const SHORT_READ_BYTES: usize = BUFFER_MIN / 2;
 
-/// The memory of a port for buffers that have grown. Cheap to clone.
+/// A port's memory pools for read buffers that have grown beyond their initial size. Cheap to clone.
 #[derive(Clone)]
 pub struct Buffers {
-    /// Places of connections that read much at once. The others read long bodies in more steps.
+    /// One permit for each connection that may read in large chunks. Other connections read large bodies in small
+    /// chunks.
     long_reads: Pool,
-    /// Bytes of heads beyond [`BUFFER_MIN`].
+    /// Bytes of request headers beyond [`BUFFER_MIN`].
     heads: Pool,
 }
 
@@ -40,20 +41,21 @@ impl Buffers {
     }
 }
 
-/// A stream whose reads fail once there is no memory for the head that they carry.
+/// A stream that charges hyper's read buffer to the port's pools. Reads fail if there is no memory for the request
+/// headers.
 pub(super) struct Metered<'a, S> {
     stream: &'a mut S,
     buffers: Buffers,
     progress: &'a Progress,
     long_reads: Option<Share>,
     head: Vec<Share>,
-    /// The longest head that is paid for.
+    /// The largest header size in bytes for which memory is reserved.
     head_bytes_max: usize,
-    /// Whether a head was refused.
+    /// Whether a request was rejected because there was no memory for its headers.
     pub is_full: bool,
-    /// Whether the client of the last head should get a closed connection instead of that refusal.
+    /// Whether the client of the latest request should see a closed connection instead of a 503 if memory runs out.
     pub prefers_close: bool,
-    /// Tells that by the first bytes of a head.
+    /// Computes `prefers_close` from the first bytes of a request.
     judge_head: fn(&[u8]) -> bool,
 }
 
@@ -73,7 +75,8 @@ impl<'a, S> Metered<'a, S> {
         }
     }
 
-    /// hyper reads again only if the head is incomplete, so no byte of a body is counted here.
+    /// Reserves memory for the header bytes received so far. Body bytes are never charged, because before a request
+    /// begins hyper reads again only if its headers are incomplete.
     fn count_head(&mut self) -> io::Result<()> {
         let bytes = self.progress.bytes();
         if !self.progress.is_in_request() && bytes > self.head_bytes_max {
@@ -93,7 +96,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Metered<'_, S> {
         if self.long_reads.is_some() {
             ready!(Pin::new(&mut self.stream).poll_read(context, out))?;
         } else {
-            // A copy of the bytes that come is cheaper than to fill the buffer with zeros before.
+            // Read into a small stack buffer: copying the received bytes is cheaper than zeroing hyper's buffer first.
             let mut short = [MaybeUninit::uninit(); SHORT_READ_BYTES];
             let mut short = ReadBuf::uninit(&mut short[..out.remaining().min(SHORT_READ_BYTES)]);
             ready!(Pin::new(&mut self.stream).poll_read(context, &mut short))?;
@@ -103,7 +106,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for Metered<'_, S> {
                 self.long_reads = self.buffers.long_reads.take(1).ok();
             }
             if self.long_reads.is_some() {
-                // A read that fills the buffer lets it grow. The next read meets an error or the end again.
+                // Fill hyper's buffer, so that it grows. Ignoring the result is safe, since the next read sees the same
+                // error or EOF.
                 let _ = Pin::new(&mut self.stream).poll_read(context, out);
             }
         }

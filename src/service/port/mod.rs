@@ -1,13 +1,14 @@
-//! The ports of a node. A protocol gets its connections from a [`Port`] and in no other way, so these promises are kept
-//! here for all of them. `tests/cluster/ports` has them as a table.
+//! The listening ports of a node. Every protocol gets its connections from a [`Port`], so the following guarantees are
+//! implemented once for all of them. `tests/cluster/ports` checks each guarantee for each protocol.
 //!
-//! - All ports together leave file descriptors to the disk and to other nodes, and take probes when they are full.
-//! - A request that has begun and gets no further ends its connection.
-//! - A client reads a refusal that comes before its body, and one that has closed its side of an HTTP/1 or Redis
-//!   connection, or of a gRPC stream, gets its answers.
-//! - No page of another site can read or write through a browser.
-//! - A node that shuts down answers the requests in flight.
-//! - A node that exits on an error resets no call, since clients would send it again.
+//! - All ports together leave enough file descriptors for the disk and for other nodes, and still accept health probes
+//!   when they are full.
+//! - A request that stalls halfway closes its connection.
+//! - A client can read a rejection that is sent before its body was consumed. A client that half-closes an HTTP/1
+//!   connection, a Redis connection or a gRPC stream still receives its responses.
+//! - A web page from another site cannot read or write through a browser.
+//! - A node that shuts down responds to the requests in flight.
+//! - A node that exits on an error does not reset gRPC calls, because clients would retry them.
 
 mod authority;
 mod browsers;
@@ -46,27 +47,28 @@ use crate::{
     status::NodeStatus,
 };
 
-/// The time for requests in flight when the node stops: a little more than the default of `limits.request-deadline`.
+/// How long requests in flight may take to finish at shutdown. Slightly more than the default
+/// `limits.request-deadline`.
 pub(crate) const GRACE: Duration = Duration::from_millis(5500);
-/// The pause after a failed accept, for instance without a free file descriptor.
+/// Delay after a failed accept, for example when no file descriptor is free.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-/// The pause before another attempt to bind a port that was closed.
+/// Delay between attempts to bind a closed port again.
 const BIND_PAUSE: Duration = Duration::from_secs(1);
-/// The interval at which a stopping port looks whether its connections have ended.
+/// Interval at which a stopping port checks whether all its connections have finished.
 const POLL: Duration = Duration::from_millis(10);
 
-/// All that a port needs of its node.
+/// The configuration and shared state that a port needs from its node.
 #[derive(Clone)]
 pub(crate) struct PortOwner {
     pub limits: Limits,
     pub status: Arc<NodeStatus>,
     pub metrics: Arc<Metrics>,
     pub browsers: BrowserGuard,
-    /// Raised when the ports are to close.
+    /// Raised when the node shuts down and its ports must close.
     pub stop: Signal,
 }
 
-/// A bound address. Its callers wait in the backlog until it is served.
+/// A bound listening socket. Clients wait in the accept backlog until the port is served.
 pub(crate) struct Port<E: Env> {
     env: E,
     protocol: Protocol,
@@ -80,12 +82,13 @@ impl<E: Env> Port<E> {
         Ok(Port { env: env.clone(), protocol, address: address.to_owned(), listener })
     }
 
-    /// The address as it was given.
+    /// Returns the address as it was configured.
     pub fn address(&self) -> &str {
         &self.address
     }
 
-    /// Runs `serve` for each connection until the node stops, and then lets them answer within [`GRACE`].
+    /// Spawns `serve` for each accepted connection until the node stops, and then waits up to [`GRACE`] for the
+    /// connections to finish.
     pub async fn serve<F>(self, owner: &PortOwner, serve: impl Fn(Connection<E>) -> F)
     where
         F: Future<Output = ()> + Send + 'static,
@@ -116,7 +119,7 @@ impl<E: Env> Port<E> {
                 () = status.until_cut_off(true), if protocol.closes_when_cut_off() => false,
                 () = accepting => unreachable!("it accepts until the port closes"),
             };
-            // The listener goes first: a client whose connection ends must not get another one here.
+            // Close the listener before the connections, so that a disconnected client cannot reconnect to this node.
             drop(listener);
             closing.raise();
             if is_stopping {
@@ -140,7 +143,7 @@ impl<E: Env> Port<E> {
     }
 }
 
-/// Binds `address` again, once the node is no longer cut off.
+/// Waits until the node is no longer isolated, and then binds `address` again.
 async fn reopen<E: Env>(env: &E, protocol: Protocol, address: &str, status: &NodeStatus) -> E::Listener {
     loop {
         status.until_cut_off(false).await;

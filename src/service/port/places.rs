@@ -1,4 +1,5 @@
-//! Counts the connections of a port against its limits.
+//! Enforces a port's connection limits. Beyond them, a few *spare* connections are accepted, which serve only health
+//! probes.
 
 use std::{
     collections::{BTreeMap, VecDeque, btree_map::Entry},
@@ -13,19 +14,20 @@ use crate::{
     mutex::lock,
 };
 
-/// The open connections of a port.
+/// Counts of a port's open connections.
 #[derive(Default)]
 struct Open {
-    /// Those within the limits.
+    /// Number of connections within the limits. Excludes spare connections.
     all: usize,
-    /// By the address of the client.
+    /// Number of connections within the limits, by client address.
     of_client: BTreeMap<String, usize>,
+    /// Number of connections that were accepted beyond the limits, for health probes.
     spare: usize,
-    /// Dropping one asks a spare connection to give way. Only the newest ones are here.
+    /// Eviction handles of the newest spare connections. Dropping one signals its connection to close.
     evictions: VecDeque<Raise>,
 }
 
-/// The places for the connections of a port.
+/// Admits a port's connections, up to a total and a per-client limit.
 pub(super) struct Places {
     open: Arc<Mutex<Open>>,
     all_max: usize,
@@ -33,7 +35,7 @@ pub(super) struct Places {
     spare_max: usize,
 }
 
-/// Counts a connection until it ends. A spare one has no address here.
+/// Counts a connection as open until dropped. Holds the client's address, or `None` for a spare connection.
 pub(super) struct Counted(Arc<Mutex<Open>>, Option<String>);
 
 impl Places {
@@ -45,12 +47,13 @@ impl Places {
         Places { open, all_max, per_client_max, spare_max }
     }
 
-    /// Whether no connection within the limits is open.
+    /// Returns whether all connections have closed, ignoring spare ones.
     pub fn are_free(&self) -> bool {
         lock(&self.open).all == 0
     }
 
-    /// `None` if that would be one too many. A spare connection comes with the signal that asks it to give way.
+    /// Admits a connection from the address `from`, or returns `None` if even the spare slots are full. A spare
+    /// connection also gets the signal that evicts it.
     pub fn take(&self, from: &str) -> Option<(Counted, Option<Signal>)> {
         let Places { open, spare_max, .. } = self;
         let mut counts = lock(open);
@@ -73,7 +76,8 @@ impl Places {
             return Some((Counted(open.clone(), Some(from.to_owned())), None));
         }
         log::warn!(from, of_client, all = counts.all, "too many connections; this one gets no data");
-        // Otherwise pools that connect before they have a request would keep all spare places.
+        // Evict the oldest spare connection. Otherwise connection pools that connect before they have a request would
+        // hold all spare slots.
         if counts.evictions.len() >= spare_max / 2 {
             counts.evictions.pop_front();
         }

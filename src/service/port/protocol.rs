@@ -1,4 +1,4 @@
-//! The protocols that a node serves, and their shares of its file descriptors.
+//! The protocols that a node serves, and how its file descriptors are divided between them.
 
 use std::io;
 
@@ -9,26 +9,27 @@ use crate::{
     env::Env,
 };
 
-/// File descriptors that no connection may use: for files, the runtime and other nodes.
+/// File descriptors that client connections may not use. They are reserved for files, the runtime and connections to
+/// other nodes.
 const DESCRIPTORS_KEPT: usize = 80;
-/// Connections to a port for tools, whose callers are few and leave after one request.
+/// Connection limit of the tool and monitoring ports, whose clients are few and disconnect after one request.
 const TOOL_CONNECTIONS: usize = 16;
 
-/// The protocol of a port.
+/// The protocol that a port serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::VariantArray)]
 pub(crate) enum Protocol {
     Http,
     Redis,
-    /// gRPC on HTTP/2, and the JSON gateway on either version of HTTP.
+    /// etcd's API: gRPC over HTTP/2, and its JSON gateway over either HTTP version.
     Etcd,
-    /// Prophet's client URL and the fault hook, which speak HTTP.
+    /// Auxiliary HTTP ports: Prophet's client URL and the fault injection hook.
     Tool,
     /// Health, readiness and metrics over HTTP without TLS.
     Monitor,
 }
 
 impl Protocol {
-    /// Whether a node with this configuration has the port.
+    /// Returns whether a node with this configuration opens a port for the protocol.
     fn is_open(self, config: &Config) -> bool {
         match self {
             Protocol::Http | Protocol::Tool => true,
@@ -38,7 +39,7 @@ impl Protocol {
         }
     }
 
-    /// The limit of its connections, unless that is `limits.connections-max`.
+    /// Returns the port's fixed connection limit, or `None` if `limits.connections-max` applies.
     pub(super) fn own_limit(self) -> Option<usize> {
         match self {
             Protocol::Http | Protocol::Redis | Protocol::Etcd => None,
@@ -46,7 +47,8 @@ impl Protocol {
         }
     }
 
-    /// Connections beyond the limit that it takes for probes. Otherwise a supervisor would kill a node that serves.
+    /// Returns how many connections the port accepts beyond its limit, for health probes. Without them, a supervisor
+    /// would kill a node that is merely busy.
     pub(super) fn spare_connections(self) -> usize {
         match self {
             Protocol::Http => 32,
@@ -55,8 +57,9 @@ impl Protocol {
         }
     }
 
-    /// Whether it closes an idle connection after `limits.header-timeout`. Pools of HTTP clients expect that, and read
-    /// the time from the header `Keep-Alive`. Those of Redis and etcd would send their next write across the close.
+    /// Returns whether the port closes idle connections after `limits.header-timeout`. HTTP connection pools expect
+    /// that, and read the timeout from the `Keep-Alive` header. Redis and etcd clients do not, so their next write
+    /// would race with the close.
     pub(super) fn closes_idle_connections(self) -> bool {
         match self {
             Protocol::Http | Protocol::Tool | Protocol::Monitor => true,
@@ -64,8 +67,9 @@ impl Protocol {
         }
     }
 
-    /// Whether the port closes while the node is cut off. A client of Sentinel asks for the master only when its
-    /// connection breaks, and Lettuce and node-redis then ask only the first sentinel that takes their connection.
+    /// Returns whether the port closes while the node is isolated. A Redis Sentinel client looks up the master only
+    /// when its connection breaks, and Lettuce and node-redis then query only the first sentinel that accepts their
+    /// connection.
     pub(super) fn closes_when_cut_off(self) -> bool {
         self == Protocol::Redis
     }
@@ -81,17 +85,17 @@ impl Protocol {
     }
 }
 
-/// The limits of clients under which all ports together leave enough file descriptors to the rest of a node.
+/// Connection and watcher limits under which all ports together leave enough file descriptors for the rest of the node.
 #[derive(Debug, PartialEq, Eq)]
 pub struct DescriptorShares {
-    /// For each port.
+    /// Maximum number of connections on each port.
     pub connections_max: usize,
-    /// A watch over HTTP keeps its descriptor, and counts as no connection.
+    /// Maximum number of watchers. An HTTP watch holds a file descriptor, but does not count as a connection.
     pub watchers_max: usize,
 }
 
 impl DescriptorShares {
-    /// The limits of `config`, lowered as far as a process with so many `descriptors` needs it.
+    /// Returns the limits in `config`, lowered as far as needed for a process that may open `descriptors` files.
     pub fn of(config: &Config, descriptors: usize) -> DescriptorShares {
         let (mut ports, mut free) = (0, descriptors.saturating_sub(DESCRIPTORS_KEPT));
         for protocol in Protocol::VARIANTS.iter().filter(|protocol| protocol.is_open(config)) {

@@ -1,4 +1,4 @@
-//! hyper's timer on the Env's clock.
+//! Implements hyper's timer with the `Env`'s clock, so that its timeouts also work in simulations.
 
 use std::{
     future::Future,
@@ -12,7 +12,8 @@ use hyper::rt::{Sleep, Timer};
 
 use crate::env::Env;
 
-/// hyper compares these `Instant`s only with each other.
+/// A hyper timer that sleeps on the `Env`'s clock. Its `Instant`s need not match that clock, because hyper only
+/// compares them with each other.
 #[derive(Clone)]
 pub(super) struct EnvTimer<E: Env>(pub E);
 

@@ -1,4 +1,4 @@
-//! Serves a port that speaks HTTP, in either version.
+//! Serves HTTP/1 and HTTP/2 on a port.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -17,14 +17,14 @@ use crate::{
     env::{Env, Signal, within},
 };
 
-/// The time for watchers to take their last events when the server stops.
+/// How long watchers get to receive their final events when the server stops.
 const LAST_EVENTS: Duration = Duration::from_millis(500);
 
-/// The first bytes of a connection with HTTP/2.
+/// The first bytes of the HTTP/2 connection preface.
 const HTTP2_BEGINNING: [u8; 4] = *b"PRI ";
 
 impl<E: Env> Port<E> {
-    /// Serves HTTP/1 until the node stops. `handler` makes the handler of each connection.
+    /// Serves HTTP/1 until the node stops. `handler` creates the handler for each connection.
     pub async fn serve_http<H: Handler>(self, owner: &PortOwner, handler: impl Fn(Client<'_>) -> H) {
         let env = self.env.clone();
         let (server, mut streams) = Server::new(self.protocol, owner);
@@ -37,13 +37,14 @@ impl<E: Env> Port<E> {
         within(&env, LAST_EVENTS, streams.recv()).await;
     }
 
-    /// As [`Self::serve_http`], with the same cheap `routes` for all connections.
+    /// Serves HTTP/1 with the same `routes` for all connections. The routes must be cheap, because they are also served
+    /// beyond the connection limits.
     pub async fn serve_routes(self, owner: &PortOwner, routes: Router) {
         let routes: Arc<dyn AnyHandler> = Arc::new(routes);
         self.serve_http(owner, |_| Erased(routes.clone())).await;
     }
 
-    /// As [`Self::serve_http`], with HTTP/2 for the clients that begin with it.
+    /// Serves HTTP/2 to clients that send its preface, and HTTP/1 to all others, until the node stops.
     pub async fn serve_grpc(
         self,
         owner: &PortOwner,
@@ -61,7 +62,7 @@ async fn serve_either<E: Env>(
     handler: Arc<impl Fn(Client<'_>) -> Arc<dyn AnyHandler>>,
 ) {
     let Connection { stream, env, ends, .. } = &mut connection;
-    // The handshake of TLS ends before the first bytes.
+    // Reading the first bytes also completes the TLS handshake, which makes the client's certificate available.
     let first = tokio::select! {
         biased;
         first = within(env, server.limits.header_timeout, stream.peek()) => first,
@@ -73,7 +74,8 @@ async fn serve_either<E: Env>(
     if first != HTTP2_BEGINNING {
         return server.serve(connection, Erased(handler)).await;
     }
-    // A client of gRPC would stay on a spare connection, which serves no call. After a close it tries another node.
+    // Close a spare connection instead of serving HTTP/2 on it. A gRPC client would keep using it although it serves no
+    // calls, whereas after a close it tries another node.
     if connection.ends.evicted.is_none() {
         let Connection { stream, env, ends, .. } = connection;
         let progress = stream.progress().clone();
@@ -82,7 +84,8 @@ async fn serve_either<E: Env>(
     }
 }
 
-/// Opens a port for a tool, such as the fault hook. The returned future serves `routes` until `stop` is raised.
+/// Opens a port for a tool, such as the fault injection hook. The returned future serves `routes` until `stop` is
+/// raised.
 pub async fn serve_tool<E: Env>(
     env: &E,
     address: &str,
