@@ -1,4 +1,4 @@
-//! The metrics of a node, for Prometheus. No label has a value for each shard, key or client.
+//! A node's Prometheus metrics. To bound cardinality, no label has a value per shard, key or client.
 
 mod keyspaces;
 mod process;
@@ -68,39 +68,39 @@ struct CauseLabel {
     cause: &'static str,
 }
 
-/// Trouble on the Redis port that its clients may not report.
+/// A problem on the Redis port that clients may not report themselves.
 #[derive(Clone, Copy, strum::EnumIter, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub(crate) enum RedisEvent {
-    /// A connection has asked for a database other than 0.
+    /// A connection tried to select a database other than 0.
     SelectRefused,
-    /// Such a connection has tried to delete all keys.
+    /// A connection whose `SELECT` was rejected tried to delete all keys.
     FlushRefused,
-    /// The node could serve nothing, and has closed the port.
+    /// The node closed the port because it could not serve any request.
     PortClosed,
 }
 
-/// The callers of a port.
+/// Who can read a metrics endpoint, which determines the metrics that it may expose.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Audience {
-    /// Those of the API, which has the cluster's certificates and tokens.
+    /// Clients of the API port, which is protected by the cluster's certificates and tokens.
     Clients,
-    /// Those of the port for monitoring, who must learn no name of a key or of a user.
+    /// Anyone who can reach the monitoring port. The output must not reveal key names or user names.
     Anyone,
 }
 
 type Times = Family<RequestLabels, Histogram, fn() -> Histogram>;
 type States = Family<StateLabel, Gauge>;
 
-/// The requests of clients since the start of a node.
+/// Totals of client requests since the node started.
 pub(crate) struct RequestTotals {
-    /// The requests in each bucket of [`time_limits`], and last those beyond all limits.
+    /// Number of requests in each latency bucket of [`time_limits`], followed by the number above the last bound.
     pub buckets: Vec<u64>,
-    /// The requests that were refused, or whose outcome is unknown. A client's own mistakes are no errors here.
+    /// Number of requests that were rejected or whose outcome is unknown. Excludes errors that are the client's fault.
     pub errors: u64,
 }
 
-/// The metrics of a node.
+/// All metrics of a node.
 pub struct Metrics {
     pub(crate) strain: Strain,
     pub(crate) usage: Usage,
@@ -108,7 +108,7 @@ pub struct Metrics {
     pub(crate) keyspaces: KeyspaceGauges,
     process: ProcessGauges,
     registry: Registry,
-    /// The metrics whose labels name users.
+    /// The metrics whose labels contain user names. They are not exposed on the monitoring port.
     private_registry: Registry,
     slow: Family<CauseLabel, Gauge>,
     requests: Times,
@@ -146,7 +146,7 @@ pub struct Metrics {
     watches_ended: Family<CodeLabel, Counter>,
 }
 
-/// From a quarter of a millisecond to eight seconds.
+/// Returns the upper bounds of the latency buckets in seconds, from 0.25 ms to about 8 s.
 pub(crate) fn time_limits() -> impl Iterator<Item = f64> {
     exponential_buckets(0.000_25, 2.0, 16)
 }
@@ -283,29 +283,30 @@ impl Metrics {
         }
     }
 
-    /// Prophet holds this node for slow, or does not.
+    /// Sets the cause for which Prophet considers this node slow, or clears it with `None`.
     pub(crate) fn slow_for(&self, cause: Option<SlowCause>) {
         for one in SlowCause::ALL {
             self.slow.get_or_create(&CauseLabel { cause: one.label() }).set((cause == Some(one)).into());
         }
     }
 
-    /// So many damaged values are not repaired.
+    /// Sets the number of corrupt values that have not been repaired yet.
     pub(crate) fn damaged_values(&self, count: u64) {
         self.damaged_values.set(count as i64);
     }
 
-    /// Whether the node runs with a damaged file.
+    /// Sets whether the node is running with a corrupt file.
     pub(crate) fn damaged_files(&self, has_one: bool) {
         self.damaged_files.set(has_one.into());
     }
 
-    /// Counts the repair of a value.
+    /// Counts the repair of a corrupt value.
     pub(crate) fn value_repaired(&self) {
         self.repaired_values.inc();
     }
 
-    /// The store's driver has run for this `time`. It has had no `cpu` while it waited for a disk or for a core.
+    /// Adds to the wall-clock `time` and the `cpu` time of the store's driver. They differ by the time that it waited
+    /// for the disk or for a core.
     pub(crate) fn driver_ran(&self, time: Duration, cpu: Duration) {
         self.driver_cpu.inc_by(cpu.as_secs_f64());
         self.driver_busy.inc_by(time.as_secs_f64());
@@ -316,38 +317,39 @@ impl Metrics {
         self.scrubbed.inc_by(bytes);
     }
 
-    /// The number of watchers has changed.
+    /// Adjusts the number of open watchers by `more`, which may be negative.
     pub(crate) fn watchers(&self, more: i64) {
         self.watchers.inc_by(more);
     }
 
-    /// Counts the events of a watcher.
+    /// Counts the key events and the `read-again` events that were sent to a watcher.
     pub(crate) fn watch_events(&self, changes: u64, read_agains: u64) {
         self.watch_events.inc_by(changes);
         self.read_agains.inc_by(read_agains);
     }
 
-    /// This node has ended a watch.
+    /// Counts a watch that this node ended with the error `code`.
     pub(crate) fn watch_ended(&self, code: &'static str) {
         self.watches_ended.get_or_create(&CodeLabel { code }).inc();
     }
 
-    /// Counts an event of a transaction.
+    /// Counts a transaction event: `conflict`, `finished` or `aborted`.
     pub(crate) fn transaction(&self, event: &'static str) {
         self.transactions.get_or_create(&EventLabel { event }).inc();
     }
 
-    /// Counts an event of the Redis port.
+    /// Counts a problem on the Redis port.
     pub(crate) fn redis(&self, event: RedisEvent) {
         self.redis_events.get_or_create(&EventLabel { event: event.into() }).inc();
     }
 
-    /// A request of a client has ended.
+    /// Records the latency and outcome of a finished client request.
     pub fn request(&self, kind: &'static str, outcome: &'static str, took: Duration) {
         self.requests.get_or_create(&RequestLabels { kind, outcome }).observe(took.as_secs_f64());
     }
 
-    /// The number of all requests so far, and for each limit of the histogram the number of those within it.
+    /// Returns the total number of requests so far, and the cumulative count for each upper bound of the latency
+    /// histogram.
     pub fn request_counts(&self) -> (u64, Vec<(Duration, u64)>) {
         let buckets = self.request_totals().buckets;
         let mut within = Vec::new();
@@ -359,16 +361,17 @@ impl Metrics {
         (buckets.iter().sum(), within)
     }
 
-    /// The requests of all kinds so far.
+    /// Returns the request totals, summed over all request kinds.
     pub(crate) fn request_totals(&self) -> RequestTotals {
-        // The library shows the buckets of a histogram only as text. Counters beside it would slow each request down.
+        // Parse the text format, because the library exposes a histogram's buckets in no other way. Separate counters
+        // would slow down every request.
         let mut registry = Registry::default();
         registry.register("requests", "", self.requests.clone());
         let mut text = String::new();
         encode(&mut text, &registry).expect("a string takes all text");
         let lines: Vec<_> = text.lines().filter(|line| line.starts_with("requests_bucket")).collect();
         let mut totals = RequestTotals { buckets: vec![0; time_limits().count() + 1], errors: 0 };
-        // Each kind and outcome has a cumulative bucket for each limit, and a last one without a limit.
+        // Each combination of kind and outcome has one cumulative bucket per bound, followed by the `+Inf` bucket.
         for lines in lines.chunks_exact(totals.buckets.len()) {
             let mut below = 0;
             for (total, line) in totals.buckets.iter_mut().zip(lines) {
@@ -383,23 +386,23 @@ impl Metrics {
         totals
     }
 
-    /// Bytes that clients may still write; `None` before the store has reported its disk.
+    /// Returns the bytes that clients may still write, or `None` before the store has reported its disk usage.
     pub(crate) fn disk_available(&self) -> Option<u64> {
         (self.disk_capacity.get() > 0).then(|| self.disk_available.get() as u64)
     }
 
-    /// So many writes have waited for a flush.
+    /// Counts writes that had to wait for a flush.
     pub(crate) fn throttled_writes(&self, count: u64) {
         self.throttled_writes.inc_by(count);
     }
 
-    /// A commit has ended.
+    /// Records the duration of a commit to disk.
     pub fn commit(&self, took: Duration) {
         self.commits.observe(took.as_secs_f64());
         self.strain.commit(took);
     }
 
-    /// Counts a fact of a state machine.
+    /// Updates the counter that corresponds to a state machine's trace event, if there is one.
     pub fn count(&self, fact: &Fact) {
         let (counter, by) = match fact {
             Fact::Disk(DiskFact::Committed { bytes }) => (&self.committed_bytes, *bytes),
@@ -419,34 +422,34 @@ impl Metrics {
         counter.inc_by(by);
     }
 
-    /// The store reports its replicas.
+    /// Sets the number of replicas on this node, by state.
     pub fn replicas(&self, all: u64, leaders: u64, quarantined: u64) {
         let followers = all.saturating_sub(leaders + quarantined);
         set(&self.replicas, [("leader", leaders), ("follower", followers), ("quarantined", quarantined)]);
     }
 
-    /// The store reports the bytes in its replicas.
+    /// Sets the total size of the keys and values in this node's replicas.
     pub(crate) fn stored_bytes(&self, bytes: u64) {
         self.stored_bytes.set(bytes as i64);
     }
 
-    /// The last backup was completed at this second since 1970.
+    /// Sets the completion time of the last backup, in seconds since the Unix epoch.
     pub(crate) fn last_backup(&self, time: u64) {
         self.last_backup.set(time as i64);
     }
 
-    /// A continuous backup can restore this second since 1970.
+    /// Sets the latest point in time that a continuous backup can restore, in seconds since the Unix epoch.
     pub(crate) fn last_point(&self, time: u64) {
         self.last_point.set(time as i64);
     }
 
-    /// The store reports its disk.
+    /// Sets the disk's capacity and available space, in bytes.
     pub fn disk(&self, capacity: u64, available: u64) {
         self.disk_capacity.set(capacity as i64);
         self.disk_available.set(available as i64);
     }
 
-    /// The cluster as Prophet's leader sees it; `None` on other nodes.
+    /// Sets the cluster-wide gauges from the view of Prophet's leader. Other nodes pass `None`, which clears them.
     pub fn cluster(&self, health: Option<&Health>) {
         let Some(health) = health else {
             self.cluster_shards.clear();
@@ -467,13 +470,13 @@ impl Metrics {
         }
     }
 
-    /// Whether the last [`Self::cluster`] had shards without a leader or a majority.
+    /// Returns whether the last call to [`Self::cluster`] reported shards without a leader or a quorum.
     pub fn shows_unserved_shards(&self) -> bool {
         let has_some = |state| self.cluster_shards.get(&StateLabel { state }).is_some_and(|count| count.get() > 0);
         has_some("unavailable") || has_some("leaderless")
     }
 
-    /// The metrics as text, with the values that are read when Prometheus asks.
+    /// Encodes the metrics that `audience` may see as text. `now` holds the values that were sampled for this scrape.
     pub(crate) fn text(&self, now: &Scrape, audience: Audience) -> String {
         let _scraping = lock(&self.process.scraping);
         self.process.set(now);

@@ -1,4 +1,4 @@
-//! The metrics of the keyspaces of etcd's API. A name needs no escapes, since it is that of a user.
+//! Metrics for the keyspaces of the etcd API. Label values need no escaping, because a keyspace name is a user name.
 
 use prometheus_client::{
     encoding::EncodeLabelSet,
@@ -13,7 +13,7 @@ struct Label {
     keyspace: String,
 }
 
-/// The name of a gauge, its help, and its value if this node has one.
+/// A gauge's name, its help text, and a function that returns its value if this node knows it.
 type Figure = (&'static str, &'static str, fn(&Keyspace) -> Option<i64>);
 
 const FIGURES: [Figure; 7] = [
@@ -38,7 +38,7 @@ impl KeyspaceGauges {
         }
     }
 
-    /// Replaces all values.
+    /// Replaces the values of all gauges with those of `keyspaces`.
     pub fn set(&self, keyspaces: &[Keyspace]) {
         for ((.., value_of), family) in FIGURES.iter().zip(&self.0) {
             family.clear();

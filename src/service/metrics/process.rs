@@ -1,4 +1,4 @@
-//! The metrics of the process and of its links, which are read when Prometheus asks.
+//! Metrics of the process and of its network links, which are sampled on each scrape.
 
 use std::{
     sync::{
@@ -16,21 +16,21 @@ use prometheus_client::{
 
 use crate::{text::printable, types::ClusterVersion};
 
-/// Values that are read when Prometheus asks.
+/// The values that are sampled when Prometheus scrapes the node.
 pub(crate) struct Scrape {
-    /// Requests of clients under way.
+    /// Number of client requests in flight.
     pub in_flight: usize,
-    /// Bytes of the process in RAM.
+    /// Resident memory of the process, in bytes.
     pub memory: u64,
-    /// The CPU time of all its threads.
+    /// CPU time of all threads of the process.
     pub cpu_time: Duration,
-    /// The earliest end of a certificate in this node's chain, as time since 1970.
+    /// Earliest expiry of any certificate in this node's chain, as time since the Unix epoch.
     pub certificate_end: Option<Duration>,
-    /// `limits.memory-max`.
+    /// The configured `limits.memory-max`, in bytes.
     pub memory_limit: u64,
-    /// The time since Prophet answered this node.
+    /// Time since Prophet last responded to this node.
     pub prophet_silence: Duration,
-    /// The round trip to each peer that answers, with its name.
+    /// Name and round-trip time of each reachable peer.
     pub round_trips: Vec<(String, Duration)>,
 }
 
@@ -48,7 +48,8 @@ pub(super) struct ProcessGauges {
     memory_limit: Gauge,
     prophet_silence: Gauge<f64, AtomicU64>,
     round_trips: Family<PeerLabel, Gauge<f64, AtomicU64>>,
-    /// Held from [`Self::set`] until the text is made, or one scrape could miss the peers that another one replaces.
+    /// Held from [`Self::set`] until the metrics are encoded. Otherwise a scrape could miss peers while a concurrent
+    /// one replaces them.
     pub scraping: Mutex<()>,
 }
 
@@ -62,7 +63,8 @@ impl ProcessGauges {
             ("version", env!("CARGO_PKG_VERSION").to_owned()),
             ("cluster_version", ClusterVersion::BUILD.0.to_string()),
         ];
-        // The type `info` exists only in OpenMetrics, and a parser of Prometheus' text format drops the whole page for it.
+        // Use a gauge: the `info` type exists only in OpenMetrics, and makes a parser of the Prometheus text format
+        // drop the whole page.
         let info = Family::<_, Gauge>::default();
         info.get_or_create(&build).set(1);
         own.register("build_info", "The release of this node, and the newest versions that it knows", info);
@@ -79,14 +81,15 @@ impl ProcessGauges {
     pub fn set(&self, now: &Scrape) {
         self.in_flight.set(now.in_flight as i64);
         self.memory.set(now.memory as i64);
-        // The counter keeps the bits of a float, and those of positive ones have the same order as their values.
+        // The counter stores the bits of a float. `fetch_max` works on them, because positive floats are ordered like
+        // their bits.
         self.cpu_time.inner().fetch_max(now.cpu_time.as_secs_f64().to_bits(), Ordering::Relaxed);
         self.certificate_end.set(now.certificate_end.unwrap_or_default().as_secs() as i64);
         self.memory_limit.set(now.memory_limit as i64);
         self.prophet_silence.set(now.prophet_silence.as_secs_f64());
         self.round_trips.clear();
         for (name, time) in &now.round_trips {
-            // The library writes the value of a label as it is.
+            // The library does not escape label values.
             let peer = printable(name).replace('\\', "\\\\").replace('"', "\\\"");
             self.round_trips.get_or_create(&PeerLabel { peer }).set(time.as_secs_f64());
         }

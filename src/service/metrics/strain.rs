@@ -1,4 +1,4 @@
-//! The delays that show a slow node.
+//! Measures the delays from which a slow node is detected.
 
 use std::{
     collections::VecDeque,
@@ -8,13 +8,14 @@ use std::{
 
 use crate::types::Instant;
 
-/// Samples that are kept, and that a median needs.
+/// Number of recent delay samples that are kept.
 const SAMPLES_MAX: usize = 9;
+/// Minimum number of recent samples that a median requires.
 const SAMPLES_MIN: usize = 3;
-/// A sample counts for this time.
+/// Samples older than this are excluded from the median.
 const SAMPLE_AGE_MAX: Duration = Duration::from_secs(15);
 
-/// The latest measurements of a delay.
+/// The most recent measurements of a delay, newest first.
 #[derive(Default)]
 pub(crate) struct Samples(VecDeque<(Instant, Duration)>);
 
@@ -24,12 +25,12 @@ impl Samples {
         self.0.push_front((now, delay));
     }
 
-    /// The last one, however old it is.
+    /// Returns the most recent sample, regardless of its age.
     pub fn latest(&self) -> Option<Duration> {
         self.0.front().map(|(_, delay)| *delay)
     }
 
-    /// `None` if there are too few.
+    /// Returns the median of the recent samples, or `None` if there are too few.
     pub fn median(&self, now: Instant) -> Option<Duration> {
         let recent = self.0.iter().filter(|(at, _)| now.since(*at) <= SAMPLE_AGE_MAX);
         let mut delays: Vec<_> = recent.map(|(_, delay)| *delay).collect();
@@ -38,7 +39,7 @@ impl Samples {
     }
 }
 
-/// A weighted mean of times.
+/// A weighted mean of durations.
 #[derive(Default)]
 pub(crate) struct Mean {
     micros: AtomicU64,
@@ -51,18 +52,19 @@ impl Mean {
         self.weight.fetch_add(weight, Relaxed);
     }
 
-    /// The mean since the last call.
+    /// Returns the mean since the last call, and resets it. `None` if nothing was measured.
     pub fn take(&self) -> Option<Duration> {
         self.micros.swap(0, Relaxed).checked_div(self.weight.swap(0, Relaxed)).map(Duration::from_micros)
     }
 }
 
-/// The measurements of a node's drivers.
+/// The commit and turn delays of a node's drivers.
 #[derive(Default)]
 pub(crate) struct Strain {
-    /// The time of a commit. Each counts by its length, as it does for the requests that meet it.
+    /// Mean commit duration, weighted by duration, since a longer commit delays proportionally more requests.
     pub commits: Mean,
-    /// The time of a turn beyond what its work explains, so that a busy node is not a slow one.
+    /// Mean time by which a turn exceeded the expected time for its work, so that a busy node is not mistaken for a
+    /// slow one.
     pub turns: Mean,
 }
 

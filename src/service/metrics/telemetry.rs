@@ -1,15 +1,15 @@
-//! The last hour of a cluster: samples of each node's load, and the events of the timeline.
+//! The recent history of a cluster: an hour of load samples from each node, and the events of the timeline.
 //!
-//! A node numbers the records of its own run, and copies those of other runs from its peers. So the past of a node
-//! outlasts its death or restart, and nothing is written to a disk or to Prophet's log.
+//! A node numbers the records of its own *run* (one incarnation), and copies the records of other runs from its peers.
+//! A node's history thus survives its crash or restart, although nothing is written to disk or to Prophet's log.
 //!
 //! Invariants:
-//! - a node has all records of a run up to the last one that it has taken, except those that were too old or too many
+//! - a node has all records of a run up to the last one that it received, except those dropped for their age or number
 //!   (test `records_pass_through_a_third_node_once_and_keep_their_age`);
-//! - all times are milliseconds of this node's monotonic clock, also those of copied records
-//!   (test `records_pass_through_a_third_node_once_and_keep_their_age`);
-//! - memory is bounded by [`SAMPLES_MAX`], [`EVENTS_MAX`] and [`TEXT_BYTES_MAX`]
-//!   (test `a_flood_of_one_kind_is_bounded_and_displaces_no_other`).
+//! - all times, including those of copied records, are milliseconds on this node's monotonic clock (test
+//!   `records_pass_through_a_third_node_once_and_keep_their_age`);
+//! - memory is bounded by [`SAMPLES_MAX`], [`EVENTS_MAX`] and [`TEXT_BYTES_MAX`] (test
+//!   `a_flood_of_one_kind_is_bounded_and_displaces_no_other`).
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -22,33 +22,36 @@ use crate::{
     wire::{EventKind, LoadSample, Record, Recorded, RunId, RunInfo, TelemetryCursor, TelemetryPage},
 };
 
-/// The time between two samples of a node.
+/// Interval between two load samples of a node.
 pub(crate) const SAMPLE_EVERY: Duration = Duration::from_secs(5);
-/// Samples are kept for this time. Events have no age limit, so a quiet cluster still explains last night.
+/// How long load samples are kept. Events have no age limit, so an otherwise idle cluster still shows what happened
+/// last night.
 const SAMPLE_AGE_MAX_MS: i64 = 3_600_000;
-/// Samples of all nodes together: an hour of 100 nodes.
+/// Maximum number of load samples from all nodes together: one hour for 100 nodes.
 const SAMPLES_MAX: usize = 72_000;
-/// Events of each kind, of all nodes together.
+/// Maximum number of events of each kind, from all nodes together.
 const EVENTS_MAX: usize = 200;
 const TEXT_BYTES_MAX: usize = 300;
-/// Records in a page. Even as many of the longest events fit into the shortest frame.
+/// Maximum number of records in one page. A page of maximum-length events still fits into the smallest frame limit.
 const PAGE_RECORDS_MAX: usize = 4000;
-/// The wall clock has been set if it differs by more than this from its earlier readings.
+/// A shift between the wall clock and the monotonic clock of more than this means that the wall clock was set.
 const CLOCK_STEP_MS: u64 = 1000;
-/// A request with the words of an open command repeats it, unless that was last sent longer ago than this.
+/// A command with the same text as an open command counts as its retry if it arrives within this time of the previous
+/// attempt.
 const REPEAT_WITHIN_MS: i64 = 60_000;
 const OPEN_COMMANDS_MAX: usize = 64;
 
-/// A node records so many events of a kind between two samples, and only counts further ones.
+/// Returns how many events of `kind` a node records between two samples. Further ones are only counted.
 fn burst_max(kind: EventKind) -> u64 {
     match kind {
-        // The operators of one moment mostly have the same reason.
+        // Operators that start together usually have the same reason, so a few examples are enough.
         EventKind::Repair | EventKind::Move | EventKind::Split | EventKind::Merge => 3,
         EventKind::Node | EventKind::Election | EventKind::Decision | EventKind::Command | EventKind::Outage => 20,
     }
 }
 
-/// Events that are counted between two samples, since a node may have thousands of them in a second.
+/// A class of events that is counted between two samples and summarized in one event, since a node may see thousands
+/// per second.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Tally {
     Elections,
@@ -56,42 +59,43 @@ enum Tally {
     Burst(EventKind),
 }
 
+/// The records of one incarnation of a node.
 struct Run {
     info: RunInfo,
-    /// The number of the last record that was taken. That record may have been dropped since.
+    /// Sequence number of the last record that was added. That record may have been dropped since.
     last: u64,
     records: VecDeque<Record>,
 }
 
 #[derive(Default)]
 struct State {
-    /// `None` until the node has started.
+    /// The id of this node's current run. `None` until the node has started.
     own: Option<RunId>,
     runs: BTreeMap<RunId, Run>,
-    /// The time of the last event of each tally, and the number of its events.
+    /// For each tally, the time of its latest event and its count since the last sample.
     tallies: BTreeMap<Tally, (i64, u64)>,
-    /// The shards that have split off here since the last sample. Their first leader is part of the split.
+    /// Shards that splits created on this node since the last sample. Their first election is not reported separately.
     split_off: BTreeSet<ShardId>,
-    /// The commands that a tool may send again, each with the time of its last request, the latest last.
+    /// Commands that a tool may still retry, each with the time of its latest attempt, oldest first.
     open_commands: VecDeque<(String, i64)>,
-    /// The time since 1970 at which the monotonic clock was zero.
+    /// The Unix time in milliseconds at which the monotonic clock was zero.
     epoch_ms: i64,
 }
 
-/// An event with the node that has recorded it.
+/// A timeline event, with the name of the node that recorded it.
 pub(crate) struct Event {
-    /// Milliseconds since 1970, by this node's clock.
+    /// Milliseconds since the Unix epoch, by this node's clock.
     pub unix_ms: i64,
     pub kind: EventKind,
     pub text: String,
     pub node: String,
 }
 
-/// The records of all nodes, as far as this node has them.
+/// This node's copy of the load samples and timeline events of all nodes.
 #[derive(Default)]
 pub(crate) struct Telemetry(Mutex<State>);
 
-/// A time as records have it.
+/// Converts `time` to milliseconds on the monotonic clock, the unit that records use.
 pub(crate) fn millis(time: Instant) -> i64 {
     time.since(Instant::default()).as_millis() as i64
 }
@@ -101,7 +105,7 @@ impl Telemetry {
         self.0.lock().expect("no holder panics")
     }
 
-    /// Begins the run of this node.
+    /// Starts this node's run, and records its start as an event.
     pub fn begin(&self, info: RunInfo, unix_time: Duration) {
         let mut state = self.lock();
         let started = info.started;
@@ -112,7 +116,7 @@ impl Telemetry {
         state.record_event(started, EventKind::Node, text);
     }
 
-    /// Records an event of this node.
+    /// Records a timeline event of this node, or only counts it if its kind has exceeded the burst limit.
     pub fn event(&self, at: Instant, kind: EventKind, text: String) {
         let mut state = self.lock();
         if state.count(millis(at), Tally::Burst(kind)) <= burst_max(kind) {
@@ -120,8 +124,8 @@ impl Telemetry {
         }
     }
 
-    /// Records a command, unless it repeats one that is still open. A tool sends a command again and again until the
-    /// cluster can do it, and those requests would displace all other commands.
+    /// Records an administrator's command, unless it is a retry of one that is still open. A tool retries a command
+    /// until the cluster can execute it, and those retries would displace all other commands.
     pub fn open_command(&self, at: Instant, text: &str) {
         let mut state = self.lock();
         let open = &mut state.open_commands;
@@ -137,12 +141,13 @@ impl Telemetry {
         }
     }
 
-    /// The command is over, so the same words are a new command from now on.
+    /// Marks a command as finished, so that the same text counts as a new command from now on.
     pub fn close_command(&self, text: &str) {
         self.lock().open_commands.retain(|(other, _)| other != text);
     }
 
-    /// Records a fact that belongs on the timeline. Other facts, such as those of requests, cost no lock and no clock.
+    /// Records a trace event if it belongs on the timeline. Other events, such as those of requests, take no lock and
+    /// do not read the clock.
     #[inline]
     pub fn fact(&self, fact: &Fact, now: impl FnOnce() -> Instant) {
         if matches!(
@@ -170,7 +175,7 @@ impl Telemetry {
                     state.count(millis(now), Tally::Elections);
                 }
             }
-            // These leave out the key at the shard boundary, which a viewer may not read.
+            // Split and merge events omit the boundary key, which a viewer may not be allowed to read.
             Fact::Split { left, right, .. } => {
                 self.lock().split_off.insert(right.id);
                 self.event(now, EventKind::Split, format!("{name} has split {} off {}", right.id, left.id));
@@ -181,7 +186,7 @@ impl Telemetry {
             &Fact::OperatorEnded { kind, is_done } => {
                 self.lock().count(millis(now), Tally::OperatorsEnded { kind, is_done });
             }
-            // The reason may have a key, which a viewer may not read.
+            // Omit the reason: it may contain a key, which a viewer may not be allowed to read.
             Fact::Quarantined { shard, .. } => {
                 self.event(now, EventKind::Repair, format!("{name} has quarantined its replica of {shard}"));
             }
@@ -189,19 +194,21 @@ impl Telemetry {
                 DecisionKind::Repair => self.event(now, EventKind::Repair, text.clone()),
                 DecisionKind::Move => self.event(now, EventKind::Move, text.clone()),
                 DecisionKind::Other => self.event(now, EventKind::Decision, text.clone()),
-                // `Tally::OperatorsEnded` counts it.
+                // Finished operators are counted by `Tally::OperatorsEnded` instead.
                 DecisionKind::OperatorEnd => {}
             },
             _ => {}
         }
     }
 
-    /// Records a sample of this node and the events that were counted since the previous one, and drops old records.
+    /// Records a load sample of this node and summaries of the events counted since the previous one, and then drops
+    /// old records.
     pub fn sample(&self, now: Instant, unix_time: Duration, store: StoreId, sample: LoadSample) {
         let mut state = self.lock();
         let now = millis(now);
         let epoch_ms = unix_time.as_millis() as i64 - now;
-        // An event keeps its time from one answer to the next, although the two clocks are never read at one moment.
+        // Ignore small differences, which arise because the two clocks are never read at the same instant. Otherwise an
+        // event's time would vary between responses.
         if epoch_ms.abs_diff(state.epoch_ms) > CLOCK_STEP_MS {
             state.epoch_ms = epoch_ms;
         }
@@ -219,17 +226,17 @@ impl Telemetry {
         state.trim(now);
     }
 
-    /// The records that this node has.
+    /// Returns the sequence number of the last record that this node has of each run.
     pub fn cursor(&self) -> TelemetryCursor {
         self.lock().runs.iter().map(|(id, run)| (*id, run.last)).collect()
     }
 
-    /// The first records behind `cursor`, for a peer.
+    /// Returns the first page of records after `cursor`, to be sent to a peer.
     pub fn page(&self, now: Instant, store: StoreId, cursor: &TelemetryCursor) -> TelemetryPage {
         TelemetryPage { store, now: millis(now), runs: self.behind(cursor, PAGE_RECORDS_MAX) }
     }
 
-    /// At most `limit` records behind `cursor`.
+    /// Returns at most `limit` records after `cursor`, grouped by run.
     pub fn behind(&self, cursor: &TelemetryCursor, mut limit: usize) -> Vec<(RunInfo, Vec<Record>)> {
         let mut runs = Vec::new();
         for (id, run) in &self.lock().runs {
@@ -244,7 +251,7 @@ impl Telemetry {
         runs
     }
 
-    /// Takes the records of a peer's page that this node lacks.
+    /// Adds the records from a peer's page that this node lacks, and converts their times to this node's clock.
     pub fn merge(&self, now: Instant, page: TelemetryPage) {
         let mut state = self.lock();
         let shift = millis(now).saturating_sub(page.now);
@@ -265,12 +272,12 @@ impl Telemetry {
         }
     }
 
-    /// The time since 1970 at which the clock of the records was zero.
+    /// Returns the Unix time in milliseconds at which the records' monotonic clock was zero.
     pub fn epoch_ms(&self) -> i64 {
         self.lock().epoch_ms
     }
 
-    /// The events of all nodes, the oldest first.
+    /// Returns the events of all nodes, oldest first.
     pub fn events(&self) -> Vec<Event> {
         let state = self.lock();
         let mut events = Vec::new();
@@ -318,7 +325,7 @@ impl State {
         }
     }
 
-    /// Drops the oldest samples, and the oldest events of each kind, that are beyond their limits.
+    /// Drops the oldest samples, and the oldest events of each kind, until all limits are met.
     fn trim(&mut self, now: i64) {
         let kind_of = |record: &Record| match record.content {
             Recorded::Sample(_) => None,
@@ -328,7 +335,7 @@ impl State {
         for record in self.runs.values().flat_map(|run| &run.records) {
             times.entry(kind_of(record)).or_default().push(record.at);
         }
-        // For each kind, the latest time whose records go.
+        // The cutoff time for each kind (`None` for samples). Records at or before it are dropped.
         let mut dropped = BTreeMap::from([(None, now - SAMPLE_AGE_MAX_MS)]);
         for (kind, mut times) in times {
             let limit = if kind.is_some() { EVENTS_MAX } else { SAMPLES_MAX };
@@ -340,14 +347,15 @@ impl State {
         let own = self.own;
         self.runs.retain(|id, run| {
             run.records.retain(|record| dropped.get(&kind_of(record)).is_none_or(|until| record.at > *until));
-            // The run of a dead node may stay for a single event.
+            // Release spare capacity, since the run of a dead node may be kept for a single event.
             run.records.shrink_to(2 * run.records.len());
             !run.records.is_empty() || own == Some(*id)
         });
     }
 }
 
-/// The event that stands for `count` events of a tally on the node `name`.
+/// Returns the event that summarizes `count` events of a tally on the node `name`, or `None` if all were recorded
+/// individually.
 fn describe(tally: Tally, count: u64, name: &str) -> Option<(EventKind, String)> {
     let counted = |count: u64, noun: &str| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
     match tally {

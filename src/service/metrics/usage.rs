@@ -1,9 +1,10 @@
-//! Counts who makes the load of a node, and keeps its latest slow requests.
+//! Tracks the users, client addresses and keys that cause the most load on a node, and keeps its latest slow requests.
 //!
 //! Invariants:
-//! - memory is bounded: a table keeps only its busiest names, and only the beginning of a long one
-//!   (test `the_busiest_are_found_among_many_and_forgotten_later`);
-//! - under load most requests cost one atomic addition, since only a sample is counted (by construction).
+//! - memory is bounded: a table keeps only its busiest names, and truncates long names (test
+//!   `the_busiest_are_found_among_many_and_forgotten_later`);
+//! - under load, most requests cost a single atomic addition, because only a sample of them is counted (by
+//!   construction).
 
 use std::{
     cmp::Reverse,
@@ -22,22 +23,25 @@ use crate::{
     wire::{Busy, ShardLoad, SlowRequest, Top},
 };
 
-/// Requests count in the period in which they end, and in the next one.
+/// Length of one counting period. A request is reported during the period in which it finishes, and during the next
+/// one.
 const PERIOD: Duration = Duration::from_secs(10);
-/// So many requests of a period are all counted. Of later ones ever fewer are, and at least one in `STRIDE_MAX`.
+/// Number of requests per period that are counted exactly. Later ones are sampled at a decreasing rate.
 const EXACT_REQUESTS: u64 = 1024;
+/// Lowest sampling rate: on average, at least one in this many requests is counted.
 const STRIDE_MAX: u64 = 128;
-/// A request with so many bytes is always counted.
+/// Requests of at least this many bytes are always counted, never sampled.
 const LONG_BYTES: u64 = 64 << 10;
-/// A table with more names keeps only the `NAMES_KEPT` busiest by requests, and as many by bytes.
+/// When a table reaches this many names, it is pruned to its busiest ones.
 const NAMES_MAX: usize = 1024;
+/// A pruned table keeps this many of the busiest names by request count, and as many by bytes.
 const NAMES_KEPT: usize = 128;
-/// The same for a report.
+/// A report lists this many of the busiest names by request count, as many by bytes, and as many slow requests.
 const NAMES_REPORTED: usize = 32;
 const NAME_BYTES_MAX: usize = 128;
 const SLOW_REQUESTS_MAX: usize = 128;
 
-/// Requests and bytes, by name.
+/// Request count and byte count for each name (a user, a client address or a key).
 #[derive(Clone, Default)]
 struct Table(BTreeMap<Bytes, (u64, u64)>);
 
@@ -71,9 +75,9 @@ fn shortened(name: &[u8]) -> &[u8] {
 #[derive(Default)]
 struct Period {
     began: Instant,
-    /// Users, addresses and keys.
+    /// The counts by user, by client address and by key, in this order.
     tables: [Table; 3],
-    /// Requests by shard.
+    /// Request count for each shard.
     shards: BTreeMap<ShardId, u64>,
 }
 
@@ -86,16 +90,16 @@ struct Counts {
 }
 
 impl Counts {
-    /// The time that the periods cover.
+    /// Returns the time span that the current and the previous period cover.
     fn window(&self, now: Instant) -> Duration {
         now.since(self.before.as_ref().unwrap_or(&self.current).began)
     }
 }
 
-/// The usage of a node.
+/// Tracks the busiest users, client addresses, keys and shards of a node, and its slow requests.
 #[derive(Default)]
 pub(crate) struct Usage {
-    /// Requests in the current period.
+    /// Number of requests in the current period, including those that were not sampled.
     seen: AtomicU64,
     counts: Mutex<Counts>,
 }
@@ -105,6 +109,7 @@ impl Usage {
         self.counts.lock().expect("no holder panics")
     }
 
+    /// Locks the counts, and first starts a new period if the current one has expired.
     fn lock_at(&self, now: Instant) -> MutexGuard<'_, Counts> {
         let mut counts = self.lock();
         let age = now.since(counts.current.began);
@@ -116,15 +121,17 @@ impl Usage {
         counts
     }
 
-    /// Counts a request with its user, address and key. Empty names are left out. Only a request of the sample is asked
-    /// for its `shard`.
+    /// Counts a request under its user, client address and key, skipping empty names. `shard` is called only if the
+    /// request is sampled.
     #[inline]
     pub fn count(&self, now: Instant, names: [&[u8]; 3], bytes: u64, shard: impl FnOnce() -> Option<ShardId>) {
         let number = self.seen.fetch_add(1, Relaxed);
         let stride = if bytes >= LONG_BYTES { 1 } else { (number / EXACT_REQUESTS + 1).min(STRIDE_MAX) };
-        // Clients that take turns would always be missed by every second request.
+        // Sample by a hash of the number. Taking every n-th request would always miss some of the clients that strictly
+        // alternate.
         if (number.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32).is_multiple_of(stride) {
-            // This takes the router's lock, which must not wait behind that of the counts.
+            // Look up the shard before locking the counts: it takes the router's lock, which must not wait for this
+            // one.
             let shard = shard();
             let mut counts = self.lock_at(now);
             if let Some(shard) = shard {
@@ -135,7 +142,7 @@ impl Usage {
         }
     }
 
-    /// Keeps a slow request, under the next id.
+    /// Adds a request to the slow log, and assigns it the next id.
     pub fn add_slow(&self, request: SlowRequest) {
         let (key, mut counts) = (Bytes::copy_from_slice(shortened(&request.key)), self.lock());
         let id = counts.slow_so_far;
@@ -144,7 +151,7 @@ impl Usage {
         counts.slow.push_front(SlowRequest { id, key, ..request });
     }
 
-    /// The latest first.
+    /// Returns the logged slow requests, newest first.
     pub fn slow(&self) -> Vec<SlowRequest> {
         self.lock().slow.iter().cloned().collect()
     }
