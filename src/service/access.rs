@@ -1,8 +1,9 @@
-//! Decides who may do what. The users of the cluster are on each node, so that requests do not wait for Prophet.
+//! Authenticates and authorizes clients. Every node caches the cluster's users, so that requests do not wait for
+//! Prophet.
 //!
-//! While the cluster has no users, each client that can reach the node may do everything, unless clients come without a
-//! certificate although connections are encrypted. A node whose secret has a token serves no client until Prophet has
-//! added the first administrator.
+//! While the cluster has no users, any client that can reach the node has full access, unless connections are encrypted
+//! but clients present no certificate. A node whose secret contains the first administrator's token serves no client
+//! until Prophet has added that user.
 
 use std::{
     collections::BTreeMap,
@@ -25,63 +26,67 @@ use crate::{
 const IF_IT_LASTS: &str = "If this lasts, ask another node, and read the log of this one";
 const NO_FIRST_ADMIN: &str = "it waits until Prophet has added the first administrator";
 
-/// The users that a node knows.
+/// A node's cache of the cluster's users, which authenticates its clients.
 pub struct Access {
-    /// Whether a token is asked for at all.
+    /// Whether token authentication is enabled.
     wants_tokens: bool,
-    /// Whether every client has access while there are no users.
+    /// Whether every client has full access while the cluster has no users.
     is_open: bool,
-    /// Whether the node's secret has the token of a first administrator, so that an empty list of users is transient.
+    /// Whether the node's secret contains the first administrator's token, in which case an empty user list is only
+    /// temporary.
     expects_admin: bool,
+    /// The cluster's users. `None` until the node has learned them.
     known: RwLock<Option<Arc<Users>>>,
-    /// It has the reason why the users are not known yet.
+    /// The node's status, which explains why the users are not known yet.
     node: Arc<NodeStatus>,
-    /// Gives the time since 1970, by which old tokens end.
+    /// Returns the time since the Unix epoch, against which rotated tokens expire.
     clock: Box<dyn Fn() -> Duration + Send + Sync>,
-    /// The list may have changed.
+    /// Notified when the cached user list may be out of date.
     pub stale: Notify,
 }
 
 struct Users {
     by_name: BTreeMap<String, Arc<User>>,
-    /// By the hashes of their tokens. An old token has its end too.
+    /// Users by token hash. The entry of a rotated token also holds its expiry time.
     by_token: BTreeMap<[u8; 32], (Arc<User>, Option<Duration>)>,
 }
 
-/// The sender of a request.
+/// The sender of a request, as the result of authentication.
 #[derive(Clone, Debug)]
 pub enum Caller {
-    /// Any client, on a node that asks for no tokens.
+    /// Any client of a node that requires no token. Has full access.
     Anonymous,
-    /// The node does not know the users yet, or waits for the first administrator; the reason.
+    /// The node cannot authenticate clients yet, for the given reason: it does not know the users, or is waiting for
+    /// the first administrator.
     TooEarly(Arc<str>),
-    /// Without a valid token; the reason.
+    /// A client without a valid token, and the reason for rejecting it.
     Stranger(&'static str),
-    /// A user.
+    /// An authenticated user.
     User(Arc<User>),
 }
 
-/// A token as its user sends it.
+/// The credentials that a client presents.
 #[derive(Clone)]
 pub struct Token {
-    /// `None` if a certificate vouches for the name.
+    /// SHA-256 of the secret. `None` if a client certificate authenticates the name instead.
     hash: Option<[u8; 32]>,
-    /// The user's name, where it was given.
+    /// The user name, if the client sent one.
     name: Option<String>,
 }
 
 impl Token {
-    /// The token `secret` of the user `name`.
+    /// Creates credentials from the token `secret` and an optional user name.
     pub fn new(secret: &[u8], name: Option<String>) -> Token {
         Token { hash: Some(hash(secret)), name }
     }
 
-    /// Stands for the token of the user whom a verified certificate names.
+    /// Creates credentials for the user named in a verified client certificate.
     pub(crate) fn certified(name: String) -> Token {
         Token { hash: None, name: Some(name) }
     }
 
-    /// Clients of Redis that have a password alone send the name `default`.
+    /// Returns whether the name that the client sent, if any, matches `user`. `default` matches everyone, because Redis
+    /// clients send it when they have only a password.
     fn is_of(&self, user: &User) -> bool {
         self.name.as_ref().is_none_or(|name| name == "default" || *name == user.name)
     }
@@ -91,13 +96,14 @@ fn hash(secret: &[u8]) -> [u8; 32] {
     digest(&SHA256, secret).as_ref().try_into().expect("SHA-256 has 32 bytes")
 }
 
-/// The hash of a token in hexadecimal digits, as `/users` takes it. The cluster keeps nothing else of the token.
+/// Returns the hash of a token in hexadecimal, as `/users` expects it. The cluster stores only this hash, never the
+/// token.
 pub fn hash_digits(secret: &[u8]) -> String {
     hash(secret).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 impl Access {
-    /// `users` are those that the node knew last, if it ever did.
+    /// Creates the user cache. `users` is the list that the node last knew, if any.
     pub fn new(config: &SecurityConfig, users: Option<Vec<User>>) -> Access {
         let expects_admin = config.first_admin.is_some() && config.token_auth;
         Access {
@@ -111,33 +117,34 @@ impl Access {
         }
     }
 
-    /// For the node with this status and this wall clock.
+    /// Attaches the node's status and its wall clock.
     pub(crate) fn of(self, node: Arc<NodeStatus>, clock: impl Fn() -> Duration + Send + Sync + 'static) -> Access {
         Access { node, clock: Box::new(clock), ..self }
     }
 
-    /// The reason why the node has not joined its cluster, until it has.
+    /// Returns why the node has not joined its cluster yet, or `None` once it knows the users.
     pub fn reason_to_wait(&self) -> Option<Arc<str>> {
         self.known().is_none().then(|| self.node.why_not_joined())
     }
 
-    /// The reason why a node that has joined its cluster serves no client yet: the first administrator is missing.
+    /// Returns the reason for rejecting clients if the node has joined its cluster but the first administrator does not
+    /// exist yet.
     pub(crate) fn missing_admin(&self) -> Option<&'static str> {
         let is_empty = || self.known().as_ref().is_some_and(|users| users.by_name.is_empty());
         (self.expects_admin && is_empty()).then_some(NO_FIRST_ADMIN)
     }
 
-    /// Whether this node knows that the cluster has users.
+    /// Returns whether this node knows of at least one user.
     pub(crate) fn has_users(&self) -> bool {
         self.known().as_ref().is_some_and(|users| !users.by_name.is_empty())
     }
 
-    /// Takes over the users of the cluster.
+    /// Replaces the cached users with the cluster's current list.
     pub fn learn(&self, users: Vec<User>) {
         *self.known.write().expect("no holder panics") = Some(Arc::new(Users::new(users)));
     }
 
-    /// All users; `None` if this node has not heard of them yet.
+    /// Returns all users, or `None` if this node has not received the list yet.
     pub fn users(&self) -> Option<Vec<User>> {
         Some(self.known().as_ref()?.by_name.values().map(|user| User::clone(user)).collect())
     }
@@ -146,12 +153,12 @@ impl Access {
         self.known.read().expect("no holder panics")
     }
 
-    /// The sender of a request with this token.
+    /// Authenticates a request by its token. Every caller is anonymous if token authentication is disabled.
     pub fn caller(&self, token: Option<&Token>) -> Caller {
         if self.wants_tokens { self.identify(token) } else { Caller::Anonymous }
     }
 
-    /// As [`Self::caller`], also on a node that asks for no tokens.
+    /// Authenticates a request by its token, even if token authentication is disabled on this node.
     pub(crate) fn identify(&self, token: Option<&Token>) -> Caller {
         let known = self.known();
         let Some(users) = &*known else { return Caller::TooEarly(self.node.why_not_joined()) };
@@ -195,7 +202,7 @@ impl Users {
 }
 
 impl Caller {
-    /// The name for logs.
+    /// Returns the caller's name for logs and error messages.
     pub fn name(&self) -> &str {
         match self {
             Caller::Anonymous => "",
@@ -205,20 +212,20 @@ impl Caller {
         }
     }
 
-    /// Whether the caller has this role.
+    /// Returns an error unless the caller has `role`.
     pub fn demand(&self, role: Role) -> Result<(), Error> {
         self.check(|user| user.has_role(role), || format!("this needs the role {role:?}").to_lowercase())
     }
 
-    /// Whether the caller may make a backup.
+    /// Returns an error unless the caller may take a backup.
     pub(crate) fn demand_backups(&self) -> Result<(), Error> {
         self.check(User::may_read_all, || "this needs the role admin, or the right to back up".into())
     }
 
-    /// Whether the caller may send `op`.
+    /// Returns an error unless the caller may execute `op`.
     pub fn demand_op(&self, op: &Op) -> Result<(), Error> {
         match op {
-            // They concern the keys of others too.
+            // These operations can also affect other users' keys.
             Op::Split { .. } | Op::Export { .. } | Op::Scan { .. } | Op::Txn(_) | Op::Range(_) => {
                 self.demand(Role::Admin)
             }
@@ -226,7 +233,7 @@ impl Caller {
         }
     }
 
-    /// Whether the caller may read `key`, or else write it.
+    /// Returns an error unless the caller may read `key` (if `is_read`) or write it (otherwise).
     pub(crate) fn demand_key(&self, key: &[u8], is_read: bool) -> Result<(), Error> {
         match is_read {
             true => self.check(|user| user.may_read(key), || "this key may not be read".into()),
@@ -234,17 +241,17 @@ impl Caller {
         }
     }
 
-    /// Whether the caller is a user that may write no key.
+    /// Returns whether the caller is a user without write access to any key.
     pub(crate) fn is_read_only(&self) -> bool {
         matches!(self, Caller::User(user) if user.role != Role::Admin && !user.grants.iter().any(|grant| grant.may_write))
     }
 
-    /// Whether the caller may write any key.
+    /// Returns an error unless the caller may write at least one key.
     pub(crate) fn demand_writer(&self) -> Result<(), Error> {
         self.check(|_| !self.is_read_only(), || "no key may be written".into())
     }
 
-    /// This caller without its rights that only read. It is denied if it may write no key.
+    /// Returns this caller with its read-only permissions removed. Fails if it may not write any key.
     pub(crate) fn writer(&self) -> Result<Caller, Error> {
         self.demand_writer()?;
         let Some(mut user) = self.user()?.cloned() else { return Ok(self.clone()) };
@@ -253,7 +260,7 @@ impl Caller {
         Ok(Caller::User(Arc::new(user)))
     }
 
-    /// The parts of `range` that the caller may read, ascending.
+    /// Returns the parts of `range` that the caller may read, in ascending order.
     pub(crate) fn readable(&self, range: KeyRange) -> Result<Vec<KeyRange>, Error> {
         Ok(self.user()?.map_or_else(|| vec![range.clone()], |user| user.readable(&range)))
     }
@@ -268,7 +275,7 @@ impl Caller {
         }
     }
 
-    /// The user; `None` if every client may do everything.
+    /// Returns the authenticated user, or `None` for an anonymous caller with full access. Fails for all other callers.
     fn user(&self) -> Result<Option<&User>, Error> {
         match self {
             Caller::Anonymous => Ok(None),

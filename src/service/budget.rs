@@ -1,5 +1,5 @@
-//! The memory and the places that the clients of a node share. Each pool has a limit of its own, so that clients which
-//! fill one leave the others free.
+//! The pools of memory and permits that a node's clients share. Each pool has its own limit, so that clients that
+//! exhaust one do not affect the others.
 
 use std::sync::Arc;
 
@@ -12,27 +12,29 @@ use crate::{
     invariant::invariant,
 };
 
-/// Bytes. Shorter answers need not be counted: their connection needs more memory.
+/// Responses smaller than this many bytes are not charged to a pool, since their connection already takes more memory.
+/// Requests up to this size count as short.
 pub const COUNTED_BYTES_MIN: u64 = 4 << 10;
-/// Bytes of the longest page of a scan or an export.
+/// Maximum size of one page of a scan or an export, in bytes.
 pub(crate) const PAGE_BYTES_MAX: u32 = 1 << 20;
-/// Short requests have this part of the bytes for requests in addition.
+/// The extra pool for short requests is the size of the request pool divided by this.
 const SPARE_PART: usize = 16;
-/// Consoles that are open at once. Each looks at the whole cluster every second.
+/// Maximum number of open web consoles. Each one queries the whole cluster every second.
 const CONSOLES_MAX: usize = 64;
-/// The pools of a node. Watches have their own.
+/// A node's resource pools for client requests. Watches have separate pools.
 pub(crate) struct Budget {
-    /// Bytes of requests, until they are in the log.
+    /// Bytes of request bodies, held until the requests are in the raft log.
     pub requests: Pool,
-    /// Bytes of short requests, while long ones have taken all of `requests`.
+    /// Extra bytes for short requests, used when large ones have exhausted `requests`.
     pub short_requests: Pool,
-    /// Bytes of answers, until their clients have read them.
+    /// Bytes of responses, held until their clients have read them.
     pub answers: Pool,
-    /// Bytes that wait until their client has read earlier answers: Redis pipelines, and the events of etcd's watches.
+    /// Bytes that are queued until the client has read earlier responses: Redis pipelines and etcd watch events.
     pub pipelines: Pool,
-    /// Bytes of views, such as `/status`. Slow readers of values cannot take them from the monitoring.
+    /// Bytes of monitoring responses, such as `/status`. A separate pool, so that slow readers of values cannot starve
+    /// monitoring.
     pub views: Pool,
-    /// One place for each page of a scan or an export whose rows are being read.
+    /// One permit for each scan or export page whose rows are being read.
     pub pages: Pool,
     pub consoles: Pool,
 }
@@ -52,18 +54,18 @@ impl Budget {
     }
 }
 
-/// Bytes or places. Its clones share them.
+/// A fixed number of bytes or permits. Clones share the same pool.
 #[derive(Clone)]
 pub(crate) struct Pool {
     free: Arc<Semaphore>,
     size: usize,
 }
 
-/// A part of one pool, until it is dropped.
+/// Bytes or permits reserved from a [`Pool`]. Dropping the reservation releases them.
 #[derive(Default)]
 pub(crate) struct Share(Option<OwnedSemaphorePermit>);
 
-/// A pool has no room now.
+/// The error when a pool has too little free capacity.
 #[derive(Debug, thiserror::Error)]
 #[error("the node has no memory for more requests now (limits.memory-max)")]
 pub struct Full;
@@ -74,7 +76,7 @@ impl From<Full> for Error {
     }
 }
 
-/// A semaphore whose permits are all free in an idle node.
+/// Creates a semaphore, and registers a leak check that all its permits are free when the node is idle.
 pub(crate) fn semaphore(name: &'static str, permits: usize) -> Arc<Semaphore> {
     let semaphore = Arc::new(Semaphore::new(permits));
     gauge(name, &semaphore, move |semaphore| semaphore.available_permits().abs_diff(permits));
@@ -82,9 +84,9 @@ pub(crate) fn semaphore(name: &'static str, permits: usize) -> Arc<Semaphore> {
 }
 
 impl Pool {
-    /// `name` says what is taken from it, for the report of a leak.
+    /// Creates a pool with `size` units. `name` describes the resource in leak reports.
     pub fn new(name: &'static str, size: usize) -> Pool {
-        // A permit of tokio counts in 32 bits.
+        // tokio counts the permits of one acquisition in 32 bits.
         let size = size.min(u32::MAX as usize);
         Pool { free: semaphore(name, size), size }
     }
@@ -97,33 +99,36 @@ impl Pool {
         self.free.available_permits() == 0
     }
 
-    /// Whether half of the pool stays free without `count`, so that it may be taken only to save time.
+    /// Returns whether half of the pool would stay free after taking `count`. Reservations that are only an
+    /// optimization check this first.
     pub fn can_spare(&self, count: usize) -> bool {
         self.free.available_permits() >= count + self.size / 2
     }
 
-    /// Whether a quarter of the pool stays free without `count`, or nothing is taken.
+    /// Returns whether a quarter of the pool would stay free after taking `count`, or the pool is entirely unused.
     pub fn leaves_a_quarter(&self, count: usize) -> bool {
         self.free.available_permits() >= self.size.min(count + self.size / 4)
     }
 
+    /// Reserves `count` units without waiting.
     pub fn take(&self, count: usize) -> Result<Share, Full> {
         let count = u32::try_from(count).map_err(|_| Full)?;
         self.free.clone().try_acquire_many_owned(count).map(|permit| Share(Some(permit))).map_err(|_| Full)
     }
 
-    /// As [`Self::take`], but more than the whole pool passes if nothing else is taken.
+    /// Reserves `count` units without waiting, capped at the pool's size. An oversized request thus succeeds if the
+    /// pool is unused.
     pub fn take_or_all(&self, count: usize) -> Result<Share, Full> {
         self.take(count.min(self.size))
     }
 
-    /// Waits for `count`, or for the whole pool if that has less.
+    /// Waits until `count` units are free and reserves them. `count` is capped at the pool's size.
     pub async fn wait_for(&self, count: usize) -> Share {
         let permit = self.free.clone().acquire_many_owned(count.min(self.size) as u32);
         Share(Some(permit.await.expect("the semaphore is never closed")))
     }
 
-    /// Lets `share` have `count`, or the whole pool if that has less. After an error it has as much as before.
+    /// Grows or shrinks `share` to `count` units, capped at the pool's size. On error, `share` is unchanged.
     pub fn resize(&self, share: &mut Share, count: usize) -> Result<(), Full> {
         let (before, after) = (share.size(), count.min(self.size));
         if after > before {

@@ -1,7 +1,7 @@
-//! The error of a request inside the server: whether it may have happened, and its cause.
+//! The server's internal error for a failed request: its cause, and whether the request may have taken effect.
 //!
-//! Each protocol maps a [`Cause`] in one exhaustive `match`, so a new cause does not compile until all of them answer
-//! it. The text is for people, and no decision reads it.
+//! Each protocol maps a [`Cause`] in one exhaustive `match`, so a new cause does not compile until every protocol
+//! handles it. The message is for humans only, and no code branches on it.
 
 use std::fmt;
 
@@ -10,110 +10,112 @@ use crate::{
     wire::{BusyKey, Refusal, RefusalCause, StaleNumber},
 };
 
-/// What a failed request has done.
+/// Whether a failed request may have taken effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It did not happen, and never will.
+    /// The request did not take effect, and never will.
     NotDone,
-    /// It may have happened, wholly or in part, or may still happen.
+    /// The request may have taken effect, fully or in part, or may still do so.
     Unknown,
 }
 
-/// The reason why a request has failed.
+/// The reason why a request failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cause {
-    /// The request is wrong, and would be refused every time.
+    /// The request is invalid, and would be rejected every time.
     Invalid,
-    /// A shard may have executed this number of a client session before.
+    /// The request's sequence number in its client session is stale: a shard may already have executed it.
     StaleNumber {
-        /// The lowest number that the shard would have executed.
+        /// The lowest sequence number that the shard would have executed.
         next: u64,
     },
-    /// The key remembers another request with this `Idempotency-Key`.
+    /// The `Idempotency-Key` was already used for a different request on this key.
     ReusedName,
     /// The caller has no valid token.
     Unauthenticated,
-    /// The caller lacks the right.
+    /// The caller lacks the required permission.
     Denied,
     /// This node has not joined its cluster yet, or the cluster is new and not yet replicated.
     Starting,
-    /// This node shuts down.
+    /// This node is shutting down.
     Stopping,
-    /// Some nodes run a build that does not know the request.
+    /// Some nodes run a build that does not support the request.
     NeedsVersion {
-        /// The version that the cluster must have.
+        /// The cluster version that the request requires.
         needed: ClusterVersion,
     },
-    /// Most replicas of the shard cannot be reached from this node.
+    /// This node cannot reach a quorum of the shard's replicas.
     NoMajority,
-    /// No leader has answered in time, for example during an election.
+    /// No leader responded in time, for example during an election.
     Unavailable,
-    /// Prophet has no leader that answers.
+    /// Prophet has no reachable leader.
     NoProphet,
-    /// Other requests have locked the key, or are changing it.
+    /// Other requests have locked the key, or are modifying it.
     Contended,
-    /// The key cannot remember a further `Idempotency-Key`.
+    /// The key already records the maximum number of `Idempotency-Key`s.
     KeyIsBusy {
-        /// The wait until it can.
+        /// Seconds until the key can record another one.
         seconds: u64,
     },
-    /// A limit on requests, connections or watchers is reached.
+    /// A limit on requests, connections or watchers has been reached.
     Overloaded,
-    /// This node's share of `memory-max` for such requests is in use.
+    /// The part of `memory-max` that this node reserves for such requests is exhausted.
     NoMemory,
     /// The disk of this store, or of too many followers, is full.
     DiskFull {
         /// The store of the shard's leader.
         store: StoreId,
     },
-    /// No replica has a sound copy of a value that the request needs.
+    /// No replica has an intact copy of a value that the request needs.
     ValueLost,
-    /// A bug: a panic, or a reply that does not fit its request.
+    /// A bug: a panic, or a reply that does not match its request.
     Internal,
 }
 
-/// The error of a request.
+/// The error of a failed request: its outcome, its cause and a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Error {
     outcome: Outcome,
     cause: Cause,
     text: Box<str>,
-    /// Whether the text itself says what may have happened. Otherwise an unknown outcome is named before it.
+    /// Whether `text` already explains what may have happened. Otherwise `Display` adds a prefix when the outcome is
+    /// unknown.
     is_explained: bool,
 }
 
 impl Error {
-    /// The request did not happen.
+    /// Creates an error for a request that did not take effect.
     pub fn new(cause: Cause, text: impl Into<Box<str>>) -> Error {
         Error { outcome: Outcome::NotDone, cause, text: text.into(), is_explained: false }
     }
 
-    /// The request is wrong.
+    /// Creates an error for an invalid request.
     pub fn invalid(text: impl Into<Box<str>>) -> Error {
         Error::new(Cause::Invalid, text)
     }
 
-    /// The caller lacks the right.
+    /// Creates an error for a caller that lacks the required permission.
     pub fn denied(text: impl Into<Box<str>>) -> Error {
         Error::new(Cause::Denied, text)
     }
 
-    /// The request may have happened, and `text` says so in its own words.
+    /// Creates an error for a request that may have taken effect. `text` must say so, since no prefix is added.
     pub fn unknown(cause: Cause, text: impl Into<Box<str>>) -> Error {
         Error { outcome: Outcome::Unknown, cause, text: text.into(), is_explained: true }
     }
 
-    /// The reply to `request`, which changes nothing, is of another kind than it asks for.
+    /// Creates an internal error for a reply of the wrong type. `request` names the request, which must have no side
+    /// effects.
     #[cold]
     pub fn unexpected_reply(request: &str) -> Error {
         Error::new(Cause::Internal, format!("{request} got a reply of an unexpected type"))
     }
 
-    /// `store` has refused a request.
+    /// Converts a refusal from `store` into an error.
     pub fn refused(store: StoreId, refusal: &Refusal) -> Error {
         use RefusalCause as Refused;
         let cause = match refusal.cause {
-            // The mistake is the client's, so the store is not named.
+            // The client is at fault, so the message does not mention the store.
             Refused::Invalid => return Error::invalid(refusal.text.as_str()),
             Refused::StaleNumber(StaleNumber { next }) => {
                 return Error::new(Cause::StaleNumber { next }, refusal.text.as_str());
@@ -132,60 +134,64 @@ impl Error {
         Error::new(cause, format!("{store}: {refusal}"))
     }
 
-    /// The same cause, for a request that may have happened.
+    /// Marks the outcome as unknown, and keeps the cause.
     #[must_use]
     pub fn may_have_happened(self) -> Error {
         Error { outcome: Outcome::Unknown, ..self }
     }
 
-    /// The error of a request whose last try has ended with this one, after these `earlier` tries.
+    /// Accounts for the `earlier` attempts of a retried request: the outcome becomes unknown if any of them may have
+    /// taken effect.
     #[must_use]
     pub fn after(self, earlier: Attempts) -> Error {
         if earlier.may_have_happened() { self.may_have_happened() } else { self }
     }
 
-    /// The same cause, for a request of which `part` has happened or may have.
+    /// Marks the outcome as unknown because the request was, or may have been, partly applied. `part` describes that
+    /// part, and is prepended to the message.
     #[must_use]
     pub fn after_part(self, part: impl fmt::Display) -> Error {
         Error::unknown(self.cause, format!("{part}: {self}"))
     }
 
-    /// The same cause, for a step that changes no value even if it has happened, such as taking a lock.
+    /// Marks the request as not done. Use this for a step that changes no value even if it was applied, such as taking
+    /// a lock.
     #[must_use]
     pub fn without_effect(self) -> Error {
         match (self.outcome, self.is_final()) {
-            // The refusal of a retry may be due to the first try, so the client's own retry can still succeed.
+            // The first attempt may itself have caused the rejection of the retry. Report a transient error, since the
+            // client's own retry can still succeed.
             (Outcome::Unknown, true) => Error::new(Cause::Unavailable, self.text),
             _ => Error { outcome: Outcome::NotDone, ..self },
         }
     }
 
-    /// Whether it may have happened.
+    /// Returns whether the request may have taken effect.
     pub fn outcome(&self) -> Outcome {
         self.outcome
     }
 
-    /// The cause, which says nothing about the outcome.
+    /// Returns the cause, which implies nothing about the outcome.
     pub fn cause(&self) -> Cause {
         self.cause
     }
 
-    /// Whether the outcome is unknown.
+    /// Returns whether the outcome is unknown.
     pub fn is_unknown(&self) -> bool {
         self.outcome == Outcome::Unknown
     }
 
-    /// Whether it did not happen, because of `cause`.
+    /// Returns whether the request failed with `cause` and certainly did not take effect.
     pub fn is(&self, cause: Cause) -> bool {
         self.outcome == Outcome::NotDone && self.cause == cause
     }
 
-    /// Whether it did not happen, and the same request may succeed later.
+    /// Returns whether the request did not take effect and may succeed if it is retried.
     pub fn is_transient(&self) -> bool {
         self.outcome == Outcome::NotDone && !self.is_final()
     }
 
-    /// Whether the request or its caller must change before it can succeed.
+    /// Returns whether the request or the caller's credentials must change before a retry can succeed.
     fn is_final(&self) -> bool {
         match self.cause {
             Cause::Invalid | Cause::StaleNumber { .. } | Cause::ReusedName | Cause::Unauthenticated | Cause::Denied => {

@@ -1,4 +1,5 @@
-//! Locks a mutex. A panic ends the node, so none is ever found poisoned.
+//! A helper that locks a mutex without handling poisoning. A panic terminates the node, so a poisoned mutex is never
+//! observed.
 
 use std::sync::{Mutex, MutexGuard};
 

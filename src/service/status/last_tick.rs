@@ -1,4 +1,5 @@
-//! The time of a driver's last tick. A driver that waits for its disk does not tick, while the rest of its node runs on.
+//! The time of a driver's last tick. A driver that is blocked on its disk stops ticking, while the rest of the node
+//! keeps running.
 
 use std::{
     sync::{
@@ -10,12 +11,12 @@ use std::{
 
 use crate::types::Instant;
 
-/// Cheap to clone; all clones share one state.
+/// When a driver last ticked, used to detect that it has stalled. Clones share the same value.
 #[derive(Clone)]
 pub(crate) struct LastTick(Arc<AtomicU64>);
 
 impl Default for LastTick {
-    /// A driver that has not started is not late.
+    /// Starts in the far future, so that a driver that has not started yet does not appear stalled.
     fn default() -> LastTick {
         LastTick(Arc::new(AtomicU64::new(u64::MAX)))
     }
@@ -26,7 +27,7 @@ impl LastTick {
         self.0.store(now.0, Relaxed);
     }
 
-    /// The time since the last tick.
+    /// Returns the time since the last tick.
     #[inline]
     pub fn age(&self, now: Instant) -> Duration {
         now.since(Instant(self.0.load(Relaxed)))

@@ -1,5 +1,5 @@
-//! The state of this node. Its tasks report facts here, and ports, probes and `ctl status` read the one [`State`] that
-//! follows from them, so they cannot disagree.
+//! The state of this node. Its tasks report their observations here. Ports, health probes and `ctl status` all read the
+//! single [`State`] that is derived from them, so they cannot disagree.
 
 mod last_tick;
 mod rejoin;
@@ -24,74 +24,76 @@ use crate::{
     types::Instant,
 };
 
-/// The trouble of a node that is [`State::CutOff`].
+/// The problem that is reported for a node in [`State::CutOff`].
 pub(crate) const NO_SERVICE: &str = "no shard can be read through this node";
 
-/// The state of a node. Where several apply, it is the first of them.
+/// The overall state of a node. If several variants apply, the first one wins.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum State {
-    /// It got SIGTERM. It serves until `shutdown-delay` is over, so that load balancers can notice.
+    /// The node received SIGTERM. It keeps serving for `shutdown-delay`, so that load balancers can notice.
     Stopping,
-    /// Its cluster is new and not yet replicated, so it refuses writes, for this reason.
+    /// The cluster is new and not yet replicated, so the node rejects writes with the given reason.
     Starting(String),
-    /// No shard has answered it for longer than an election takes.
+    /// No shard has responded to the node for longer than an election takes.
     CutOff,
-    /// Only the reserve of its disk is left. It still reads, and passes writes on to leaders with space.
+    /// Only the disk's reserve is left. The node still serves reads, and forwards writes to leaders that have space.
     DiskFull,
     Serving,
 }
 
-/// One thing that was looked at.
+/// The result of one readiness check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Check {
-    /// The subject.
+    /// The name of the check, such as `shards` or `replication`.
     pub name: &'static str,
-    /// Whether the node is not ready without it.
+    /// Whether the node is ready only if this check passes.
     pub is_needed: bool,
-    /// The problem, if there is one.
+    /// The problem that the check found, or `None` if it passed.
     pub trouble: Option<String>,
 }
 
 impl Check {
-    /// Whether the node is not ready because of it.
+    /// Returns whether this check makes the node not ready.
     pub(crate) fn fails(&self) -> bool {
         self.is_needed && self.trouble.is_some()
     }
 }
 
-/// The hosts among `peers` that belong to other clusters.
+/// Describes the hosts in the `peers` setting that belong to other clusters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct OtherClusters {
-    /// A sentence that names them.
+    /// A message that lists those hosts.
     pub what: String,
-    /// Whether they are most of the list. Then this node may be the stray one.
+    /// Whether those hosts are the majority of the list, in which case this node may be the one in the wrong cluster.
     pub are_most: bool,
 }
 
-/// All that a node knows of its own state.
+/// Everything that a node knows about its own state.
 #[derive(Default)]
 pub(crate) struct NodeStatus {
     is_stopping: AtomicBool,
-    /// Whether `why_no_writes` has a reason. Each write looks at this, and takes no lock.
+    /// Whether `why_no_writes` is set. Every write checks this flag, which avoids taking the lock.
     is_starting: AtomicBool,
     why_no_writes: Mutex<Option<String>>,
-    /// The start of a node with a role file and a new data directory. It refuses reads as long as it refuses writes.
+    /// The node's start time, set only if it has a role file and a new data directory. Such a node rejects reads for as
+    /// long as it rejects writes.
     start_with_role: OnceLock<Instant>,
     is_cut_off: AtomicBool,
     /// Wakes the ports when `is_cut_off` changes.
     contact_changed: Notify,
-    /// Notified when a node of the cluster is heard to serve the API of etcd.
+    /// Notified when this node learns that some node of the cluster serves the etcd API.
     etcd_is_served: Notify,
-    /// Ports that have closed for an outage, and are not open again.
+    /// Number of ports that closed during an outage and have not reopened yet.
     closed_ports: AtomicUsize,
-    /// Whether a shard has answered this node, and whether a request has failed, since the last look for an outage.
+    /// Whether a shard has responded to this node since the last check for an outage.
     has_served: AtomicBool,
+    /// Whether a request has failed since the last check for an outage.
     has_failed: AtomicBool,
     is_disk_full: AtomicBool,
     other_clusters: Mutex<Option<OtherClusters>>,
-    /// The reason why it has not joined its cluster yet, if there is a more exact one than a new folder.
+    /// Why the node has not joined its cluster yet, if the reason is more specific than a new data directory.
     why_not_joined: Mutex<Option<Arc<str>>>,
-    /// The likely mistakes of its start, by topic.
+    /// Warnings about likely mistakes in how the node was started, by topic.
     doubts: Mutex<BTreeMap<&'static str, String>>,
     restore: Mutex<Restore>,
     pub rejoin: Rejoin,
@@ -115,11 +117,12 @@ impl NodeStatus {
         }
     }
 
-    /// The check of `/ready` that has trouble because of the state, if one has.
+    /// Returns the `/ready` check that reports the node's state as a problem, or `None` if the state allows serving.
     pub fn failed_check(&self) -> Option<Check> {
         let (name, trouble) = match self.state() {
             State::Stopping => ("shutdown", "this node is shutting down".into()),
-            // The nodes that it waits for may start only once it is ready, as with `depends_on` in a Compose file.
+            // Do not fail readiness: the nodes that this one waits for may start only once it is ready, as with
+            // `depends_on` in a Compose file.
             State::Starting(why) if self.start_with_role.get().is_some() => {
                 return Some(Check { name: "replication", is_needed: false, trouble: Some(why) });
             }
@@ -130,12 +133,12 @@ impl NodeStatus {
         Some(Check { name, is_needed: true, trouble: Some(trouble) })
     }
 
-    /// This node's part in restores from snapshots.
+    /// Locks and returns this node's state in a restore from volume snapshots.
     pub fn restore(&self) -> MutexGuard<'_, Restore> {
         lock(&self.restore)
     }
 
-    /// The reason why the node waits for a restore, if it does. It runs neither its store nor Prophet then.
+    /// Returns why the node is waiting for a restore, if it is. A waiting node runs neither its store nor Prophet.
     pub fn why_restore_waits(&self) -> Option<String> {
         self.restore().wait.as_ref().map(Wait::why)
     }
@@ -148,31 +151,31 @@ impl NodeStatus {
         self.is_stopping.load(Relaxed)
     }
 
-    /// Writes are refused, since the new cluster lacks this.
+    /// Starts rejecting writes because the new cluster is not replicated yet. `lack` describes what is missing.
     pub fn refuse_writes(&self, lack: &str) {
         *lock(&self.why_no_writes) = Some(format!("the cluster takes writes once it is replicated, and {lack}"));
         self.is_starting.store(true, Relaxed);
     }
 
-    /// Makes [`Self::refuse_writes`] cover reads too. A node without a list of peers may have founded a second cluster
-    /// after it has lost its data directory, and would then call every key missing.
+    /// Makes [`Self::refuse_writes`] apply to reads too. A node without a peer list may have bootstrapped a second
+    /// cluster after losing its data directory, and would then report every key as missing.
     pub fn refuse_reads_too(&self, start: Instant) {
         self.start_with_role.get_or_init(|| start);
     }
 
-    /// The time at which this node has started, if it refuses reads too at present.
+    /// Returns the node's start time if it currently rejects reads as well as writes.
     #[inline]
     pub fn serves_no_key_since(&self) -> Option<Instant> {
         if self.is_starting.load(Relaxed) { self.start_with_role.get().copied() } else { None }
     }
 
-    /// Writes pass from now on.
+    /// Starts accepting writes.
     pub fn take_writes(&self) {
         *lock(&self.why_no_writes) = None;
         self.is_starting.store(false, Relaxed);
     }
 
-    /// The reason why writes are refused, if they are.
+    /// Returns why writes are rejected, or `None` if they are accepted.
     #[inline]
     pub fn why_no_writes(&self) -> Option<String> {
         if self.is_starting.load(Relaxed) { lock(&self.why_no_writes).clone() } else { None }
@@ -183,10 +186,10 @@ impl NodeStatus {
         self.contact_changed.notify_waiters();
     }
 
-    /// Resolves when the node is cut off, or with `false` when it is not.
+    /// Waits until the node is isolated if `wanted` is true, or until it is no longer isolated otherwise.
     pub async fn until_cut_off(&self, wanted: bool) {
         loop {
-            // It is made before the look, so that no change passes unnoticed.
+            // Register for the notification before checking the flag, so that no change is missed.
             let changed = self.contact_changed.notified();
             if self.is_cut_off() == wanted {
                 return;
@@ -199,12 +202,12 @@ impl NodeStatus {
         self.etcd_is_served.notify_one();
     }
 
-    /// Resolves after that note, for one caller.
+    /// Waits until [`Self::note_etcd_is_served`] has been called. Wakes only one waiter.
     pub async fn until_etcd_is_served(&self) {
         self.etcd_is_served.notified().await;
     }
 
-    /// Counts a port as closed, until the result is dropped.
+    /// Counts a port as closed until the returned guard is dropped.
     pub fn close_port(&self) -> impl Drop {
         struct Closed<'a>(&'a AtomicUsize);
 
@@ -218,26 +221,26 @@ impl NodeStatus {
         Closed(&self.closed_ports)
     }
 
-    /// A shard has answered a request.
+    /// Records that a shard has responded to a request.
     #[inline]
     pub fn note_success(&self) {
-        // All requests come here, and a store by each would make the cores take turns at this cache line.
+        // Load first: every request gets here, and unconditional stores would bounce the cache line between cores.
         if !self.has_served.load(Relaxed) {
             self.has_served.store(true, Relaxed);
         }
     }
 
-    /// A valid request has failed, or its client has given up.
+    /// Records that a valid request failed, or that its client gave up waiting.
     pub fn note_failure(&self) {
         self.has_failed.store(true, Relaxed);
     }
 
-    /// Whether a shard has answered since the last call.
+    /// Returns whether a shard has responded since the last call, and resets the flag.
     pub fn take_success(&self) -> bool {
         self.has_served.swap(false, Relaxed)
     }
 
-    /// Whether a request has failed since the last call.
+    /// Returns whether a request has failed since the last call, and resets the flag.
     pub fn take_failure(&self) -> bool {
         self.has_failed.swap(false, Relaxed)
     }
@@ -258,18 +261,19 @@ impl NodeStatus {
         lock(&self.other_clusters).clone()
     }
 
-    /// The check of `/ready` that fails beside other clusters. Clients of one service would get different answers.
+    /// Returns the `/ready` check that reports peers from other clusters, if there are any. Clients of one service
+    /// would get inconsistent responses from them.
     pub fn check_peers(&self) -> Option<Check> {
         let OtherClusters { what, are_most } = self.other_clusters()?;
         Some(Check { name: "peers", is_needed: are_most, trouble: Some(format!("{what}; {JOIN_CLUSTERS}")) })
     }
 
-    /// Clients get this reason while the node has not joined its cluster.
+    /// Sets the reason that clients are given while the node has not joined its cluster.
     pub fn explain_wait(&self, why: &str) {
         *lock(&self.why_not_joined) = Some(why.into());
     }
 
-    /// That reason, with the doubts.
+    /// Returns why the node has not joined its cluster yet, followed by any startup warnings.
     pub fn why_not_joined(&self) -> Arc<str> {
         let why = lock(&self.why_not_joined).clone();
         let why = why.unwrap_or_else(|| "its folder is new, and it waits for a majority of Prophet".into());
@@ -279,7 +283,7 @@ impl NodeStatus {
         }
     }
 
-    /// Records or withdraws a likely mistake of the node's start. Returns whether that is news.
+    /// Sets or clears the warning about a likely startup mistake for `topic`. Returns whether it changed.
     pub fn doubt(&self, topic: &'static str, doubt: Option<&str>) -> bool {
         let mut doubts = lock(&self.doubts);
         let before = match doubt {
@@ -289,7 +293,7 @@ impl NodeStatus {
         before.as_deref() != doubt
     }
 
-    /// All such mistakes, each with its remedy.
+    /// Returns all startup warnings in one message. Each includes its remedy.
     pub fn doubts(&self) -> Option<String> {
         let doubts: Vec<_> = lock(&self.doubts).values().cloned().collect();
         (!doubts.is_empty()).then(|| doubts.join("; "))

@@ -1,8 +1,10 @@
-//! The condition of strict readiness: since its start, this node has once been seen to be a full part of its cluster.
-//! An orchestrator takes the next node away when this one is ready, so the condition is what `--can-stop` would need of
-//! this node. It latches, since a later fault is the same on all nodes and must not take them out of service.
+//! Strict readiness: whether this node has been a full member of its cluster at least once since it started. An
+//! orchestrator stops the next node as soon as this one is ready, so the condition is what `--can-stop` would require
+//! of this node. Once met it stays met, because a later fault affects all nodes alike and must not take them out of
+//! service.
 //!
-//! `/ready` needs no token, and a look asks all nodes. So requests only wake one task, which looks at its own pace.
+//! `/ready` needs no token, and evaluating the condition queries all nodes. Requests therefore only wake a single task,
+//! which evaluates it at its own pace.
 
 use std::{
     sync::{
@@ -20,22 +22,23 @@ use crate::{
     mutex::lock,
 };
 
-/// The time for which a request waits for the next look. A kubelet waits for one second by default.
+/// How long a readiness request waits for the next evaluation. A kubelet's probe times out after one second by default.
 const LOOK_TIMEOUT: Duration = Duration::from_millis(700);
 
-/// The result of the last look.
+/// Whether the node has rejoined its cluster, according to the latest evaluation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Rejoined {
     #[default]
     Unknown,
-    /// Not yet, for this reason.
+    /// The node has not rejoined yet, for the given reason.
     No(String),
-    /// Not yet, and neither has any other node. This one serves for all of them.
+    /// The node has not rejoined yet, for the given reason, but neither has any other. It reports ready, so that one
+    /// node serves.
     StandsIn(String),
     Yes,
 }
 
-/// The state of the condition.
+/// Tracks whether the node has rejoined its cluster, and lets readiness requests trigger an evaluation.
 #[derive(Default)]
 pub(crate) struct Rejoin {
     state: Mutex<Rejoined>,
@@ -45,7 +48,8 @@ pub(crate) struct Rejoin {
 }
 
 impl Rejoin {
-    /// The check that `/ready?strict=true` adds on a node that `is_ready` by the others.
+    /// Returns the check that `/ready?strict=true` adds, or `None` unless the node `is_ready` according to the other
+    /// checks.
     pub async fn check(&self, env: &impl Env, is_ready: bool) -> Option<Check> {
         self.is_out_of_service.store(!is_ready, Relaxed);
         if !is_ready {
@@ -65,12 +69,13 @@ impl Rejoin {
         Some(Check { name: "rejoined", is_needed, trouble })
     }
 
-    /// Whether the last request found this node not ready at all. Then another may have to stand in.
+    /// Returns whether the last strict readiness request found this node failing the basic checks. Another node may
+    /// then have to report ready in its place.
     pub fn is_out_of_service(&self) -> bool {
         self.is_out_of_service.load(Relaxed)
     }
 
-    /// Resolves when a request wants another look.
+    /// Waits until a readiness request needs another evaluation.
     pub async fn wanted(&self) {
         self.wanted.notified().await;
     }
@@ -80,7 +85,7 @@ impl Rejoin {
         self.looked.notify_waiters();
     }
 
-    /// The reason why the last look has failed.
+    /// Returns why the node had not rejoined at the last evaluation.
     pub fn lack(&self) -> Option<String> {
         match &*lock(&self.state) {
             Rejoined::No(why) | Rejoined::StandsIn(why) => Some(why.clone()),

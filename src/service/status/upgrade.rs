@@ -1,14 +1,15 @@
-//! An upgrade that is held open. Prophet raises the cluster's version when all stores report a build that knows it,
-//! and its leader may still run the old build. So a node with `hold-upgrade` goes on reporting the version that it has.
+//! Holds an upgrade open. Prophet raises the cluster version once all stores report a build that supports it, and
+//! Prophet's leader may still run the old build. A node with `hold-upgrade` therefore keeps reporting the current
+//! version as its build.
 //!
-//! The cluster's old version has no message to end that. The node that an administrator asks says so in its
-//! heartbeats instead, and each holding node sees it in the list of stores that Prophet returns.
+//! The old cluster version has no message to release the hold. Instead, the node that receives the administrator's
+//! command sets a flag in its heartbeats, and each holding node sees that flag in the store list that Prophet returns.
 
 use std::sync::Mutex;
 
 use crate::{log, mutex::lock, planted, probe::probe, types::ClusterVersion, wire::StoreInfo};
 
-/// This node's part in an upgrade. A restart begins with the configuration again.
+/// Whether this node holds an upgrade open or is finishing it. Not persisted: a restart reads the configuration again.
 #[derive(Default)]
 pub(crate) struct Upgrade(Mutex<State>);
 
@@ -20,40 +21,42 @@ struct State {
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum Phase {
-    /// The node reports its build.
+    /// The node does not hold the upgrade, and reports its real build.
     #[default]
     Open,
+    /// The node reports the current cluster version as its build, which keeps Prophet from raising the version.
     Holding,
-    /// It reports its build, and asks the others to do so.
+    /// The node reports its real build, and asks the other nodes to release their holds.
     Finishing,
 }
 
 impl Upgrade {
-    /// The node starts with this build.
+    /// Initializes the state at startup, with the node's `build` and whether it `holds` the upgrade.
     pub fn begin(&self, build: ClusterVersion, holds: bool) {
         planted!(IgnoreHold, let holds = false);
         *lock(&self.0) = State { build, phase: if holds { Phase::Holding } else { Phase::Open } };
     }
 
-    /// The newest version that this node knows.
+    /// Returns the newest cluster version that this node supports.
     pub fn build(&self) -> ClusterVersion {
         lock(&self.0).build
     }
 
-    /// An administrator finishes the upgrade.
+    /// Finishes the upgrade at an administrator's request. The node's heartbeats then ask all others to release their
+    /// holds.
     pub fn finish(&self) {
         lock(&self.0).phase = Phase::Finishing;
     }
 
-    /// Whether an administrator has asked this node to finish the upgrade.
+    /// Returns whether an administrator has asked this node to finish the upgrade.
     pub fn is_finishing(&self) -> bool {
         lock(&self.0).phase == Phase::Finishing
     }
 
-    /// Adapts this node's heartbeat, in a cluster that has `version`.
+    /// Adjusts this node's heartbeat `info` to hold or finish the upgrade. `version` is the current cluster version.
     pub fn mark(&self, info: &mut StoreInfo, version: ClusterVersion) {
         let State { build, phase } = *lock(&self.0);
-        // A folder that is raised already cannot go back.
+        // A data directory that was already upgraded cannot be downgraded, so report at least its version.
         let kept = version.max(info.folder);
         match phase {
             Phase::Holding if kept < build => {
@@ -65,7 +68,7 @@ impl Upgrade {
         }
     }
 
-    /// Prophet has answered a heartbeat with these stores.
+    /// Releases this node's hold if one of `stores`, from Prophet's heartbeat response, is finishing the upgrade.
     pub fn hear(&self, stores: &[StoreInfo]) {
         let mut state = lock(&self.0);
         let finishes = |store: &StoreInfo| store.finishes_upgrade == Some(state.build);
