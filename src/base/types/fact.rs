@@ -1,5 +1,5 @@
-//! Facts: reports of state machines on their own steps. The server drops them. The simulator hashes them into the trace
-//! and checks its invariants on them.
+//! Trace events, with which the state machines report their own steps. The simulator hashes the events into its trace
+//! and checks invariants on them. A production server uses a few for its metrics and console, and drops the rest.
 
 use std::time::Duration;
 
@@ -7,216 +7,218 @@ use bytes::Bytes;
 
 use super::{ClusterVersion, Epoch, Incarnation, Instant, KeyRange, ReplicaId, Shard, ShardId, StoreId};
 
-/// A step of a raft group, or of a decision.
+/// An event that a state machine reports for the simulator's trace and checks, such as an election or an applied entry.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Fact {
-    /// A replica was opened from disk, or created. The fields are as on disk.
+    /// A replica was opened from disk, or created. The fields hold its persisted state.
     Opened {
-        /// The group.
+        /// The shard that the replica belongs to.
         shard: ShardId,
-        /// The replica.
+        /// The replica that was opened.
         replica: ReplicaId,
-        /// The applied index that its disk knows.
+        /// The persisted applied index.
         index: u64,
-        /// The rolling hash that was stored with it.
+        /// The rolling hash of all applied entries, as persisted with the applied index.
         rolling: u64,
-        /// Its durable term.
+        /// The replica's persisted term.
         term: u64,
-        /// The replica that got its vote in that term, if any.
+        /// The candidate that the replica voted for in `term`, if any.
         vote: ReplicaId,
     },
-    /// A vote is about to be committed. [`Fact::Voted`] follows when it is durable.
+    /// A vote is about to be persisted. [`Fact::Voted`] follows once the vote is durable.
     Voting {
-        /// The group.
+        /// The shard that holds the election.
         shard: ShardId,
-        /// The replica.
+        /// The replica that votes.
         replica: ReplicaId,
     },
-    /// A new term or vote is durable.
+    /// A replica has persisted a new term or vote.
     Voted {
-        /// The group.
+        /// The shard that the replica belongs to.
         shard: ShardId,
-        /// The replica.
+        /// The replica whose term or vote changed.
         replica: ReplicaId,
-        /// Its term.
+        /// The replica's persisted term.
         term: u64,
-        /// The replica that got its vote in that term, if any.
+        /// The candidate that the replica voted for in `term`, if any.
         vote: ReplicaId,
     },
     /// A replica won an election.
     BecameLeader {
-        /// The group.
+        /// The shard that held the election.
         shard: ShardId,
-        /// The replica.
+        /// The new leader.
         replica: ReplicaId,
-        /// The term that it leads.
+        /// The term in which the replica was elected.
         term: u64,
     },
-    /// A leader begins to transfer its leadership.
+    /// A leader started to transfer its leadership.
     Transferring {
-        /// The group.
+        /// The shard whose leadership is transferred.
         shard: ShardId,
-        /// The leader.
+        /// The current leader.
         replica: ReplicaId,
-        /// The next leader.
+        /// The target of the transfer.
         to: ReplicaId,
     },
-    /// A leader steps down because no round of its heartbeats was answered in time.
+    /// A leader stepped down because no round of its heartbeats was acknowledged in time.
     GaveUp {
-        /// The group.
+        /// The shard that lost its leader.
         shard: ShardId,
-        /// The replica.
+        /// The former leader.
         replica: ReplicaId,
-        /// The term that it led.
+        /// The term in which the replica was leader.
         term: u64,
     },
-    /// A leader goes quiet.
+    /// A leader quiesced its idle raft group.
     WentQuiet {
-        /// The group.
+        /// The shard that was quiesced.
         shard: ShardId,
-        /// The replica.
+        /// The shard's leader.
         replica: ReplicaId,
     },
     /// A committed entry was applied.
     Applied {
-        /// The group.
+        /// The shard whose log contains the entry.
         shard: ShardId,
-        /// The replica.
+        /// The replica that applied the entry.
         replica: ReplicaId,
         /// The entry's index.
         index: u64,
         /// The entry's term.
         term: u64,
-        /// The hash over all entries applied so far.
+        /// The rolling hash of all entries applied so far.
         rolling: u64,
-        /// The hash of data and descriptor after the entry.
+        /// The hash of the shard's data and descriptor after applying the entry.
         data: u64,
     },
-    /// A snapshot was received, and begins to replace the replica's data.
+    /// A replica received a raft snapshot, and started to replace its data with it.
     Installing {
-        /// The group.
+        /// The shard that the snapshot belongs to.
         shard: ShardId,
-        /// The replica.
+        /// The replica that installs the snapshot.
         replica: ReplicaId,
-        /// The snapshot's index.
+        /// The log index of the snapshot.
         index: u64,
     },
-    /// A snapshot replaced the replica's data.
+    /// A raft snapshot replaced the replica's data.
     Installed {
-        /// The group.
+        /// The shard that the snapshot belongs to.
         shard: ShardId,
-        /// The replica.
+        /// The replica that installed the snapshot.
         replica: ReplicaId,
-        /// The snapshot's index.
+        /// The log index of the snapshot.
         index: u64,
-        /// The rolling hash at that index.
+        /// The rolling hash of all entries up to the snapshot's index.
         rolling: u64,
-        /// The hash of data and descriptor.
+        /// The hash of the shard's data and descriptor after the installation.
         data: u64,
     },
-    /// A chunk of a snapshot was staged.
+    /// A chunk of an incoming raft snapshot was staged.
     Staged {
-        /// The group.
+        /// The shard that the snapshot belongs to.
         shard: ShardId,
-        /// The replica.
+        /// The replica that receives the snapshot.
         replica: ReplicaId,
-        /// The chunk's number.
+        /// The sequence number of the chunk within the snapshot.
         chunk: u32,
     },
-    /// A membership change or a snapshot gave the replica another descriptor.
+    /// A membership change or a raft snapshot changed the replica's shard descriptor.
     Described {
-        /// The replica.
+        /// The replica whose descriptor changed.
         replica: ReplicaId,
         /// The new descriptor.
         shard: Shard,
-        /// The voters of raft-rs; `None` if the membership has changed again in the same turn.
+        /// The voters according to raft-rs, or `None` if the membership changed again in the same turn.
         voters: Option<Vec<ReplicaId>>,
     },
     /// A leader proposed a split of its shard.
     SplitProposed {
-        /// The shard.
+        /// The shard to be split.
         shard: ShardId,
     },
     /// A replica applied a split of its shard.
     Split {
-        /// The replica.
+        /// The replica that applied the split.
         replica: ReplicaId,
         /// The descriptor of the old shard after the split.
         left: Shard,
-        /// The new shard, which has the keys to the right.
+        /// The descriptor of the new shard, which owns the keys from the split point on.
         right: Shard,
         /// Whether the replica leads the old shard.
         leads: bool,
     },
-    /// A replica was destroyed. A tombstone is left of it.
+    /// A replica was destroyed, leaving only a tombstone.
     Destroyed {
-        /// The group.
+        /// The shard that the replica belonged to.
         shard: ShardId,
-        /// The replica.
+        /// The replica that was destroyed.
         replica: ReplicaId,
     },
-    /// Prophet's leader proposes that a store is Down.
+    /// Prophet's leader proposed to mark a store as `Down`.
     HeldDown {
-        /// The store.
+        /// The store to be marked as down.
         store: StoreId,
-        /// How long this member has led, by its own clock. It cannot have missed a store for longer.
+        /// How long the proposer has been Prophet's leader, by its own clock. It cannot have missed the store's
+        /// heartbeats for longer than that.
         led_for: Duration,
     },
-    /// A replica is out of service: its rows do not read, or it contradicted itself.
+    /// A replica was quarantined, because its rows are unreadable or its state is inconsistent.
     Quarantined {
-        /// The group.
+        /// The shard that the replica belongs to.
         shard: ShardId,
-        /// The replica; none if its row cannot be read.
+        /// The quarantined replica, or `ReplicaId::NONE` if the row with its id is unreadable.
         replica: ReplicaId,
-        /// The reason.
+        /// The reason for the quarantine.
         why: String,
     },
-    /// A message came too late, twice or too early, and was handled by the rule for that.
+    /// A message arrived too late, twice or too early, and was handled accordingly.
     Stale {
-        /// The shard of the message.
+        /// The shard that the message was addressed to.
         shard: ShardId,
-        /// The kind of message.
+        /// Why the message was stale.
         what: Stale,
     },
-    /// Counts of pending work in a part of a node. An idle healthy node has none. A count that stays is a leak.
+    /// The counts of pending work in one component of a node. An idle, healthy node has none, so a count that persists
+    /// indicates a leak.
     Unfinished {
-        /// Which part: its replicas, or its calls to other nodes.
+        /// The component that reports the counts.
         part: Part,
-        /// Names and counts, without zeros.
+        /// The name and count of each kind of pending work. Zero counts are omitted.
         counts: Vec<(&'static str, u64)>,
     },
-    /// An operator of Prophet's ended.
+    /// A Prophet operator finished, or was cancelled or replaced.
     OperatorEnded {
-        /// Its kind.
+        /// The kind of operator.
         kind: &'static str,
-        /// Whether all its steps were done. Otherwise it was cancelled or replaced.
+        /// Whether the operator completed all its steps. Otherwise it was cancelled or replaced.
         is_done: bool,
     },
-    /// A store got a request that only nodes with this version know.
+    /// A store received a request that requires a certain cluster version.
     Uses {
-        /// The version.
+        /// The cluster version that the request requires.
         version: ClusterVersion,
     },
-    /// A decision worth a line in the trace, such as an operator of Prophet's or a store's registration.
+    /// A decision that is described by a line in the trace, such as a new Prophet operator or a store's registration.
     Decision(DecisionKind, String),
-    /// An operation on a disk.
+    /// A disk operation of the storage engine.
     Disk(DiskFact),
-    /// The log of a replica is durable up to its last entry.
+    /// A replica's raft log is durable up to its last entry.
     Logged {
-        /// The group.
+        /// The shard that the log belongs to.
         shard: ShardId,
-        /// The replica.
+        /// The replica that persisted the log.
         replica: ReplicaId,
         /// The index of the last entry.
         index: u64,
-        /// Its term.
+        /// The term of the last entry.
         term: u64,
-        /// Whether the batch of this turn has the entry. Otherwise the replica was opened with it.
+        /// Whether the entry was written by this turn's batch, as opposed to found on disk when the replica was opened.
         is_new: bool,
     },
-    /// A leader counts the entries up to one of its own term as committed, so their proposers are answered.
+    /// A leader advanced its commit index to an entry of its own term, so the proposers get their responses.
     Committed {
-        /// The group.
+        /// The shard whose commit index advanced.
         shard: ShardId,
         /// The leader.
         replica: ReplicaId,
@@ -224,210 +226,213 @@ pub enum Fact {
         index: u64,
         /// The leader's term.
         term: u64,
-        /// The voters, of which a majority must have the entry.
+        /// The voters, a quorum of which must have persisted the entry.
         voters: Vec<ReplicaId>,
     },
-    /// A replica has taken a read.
+    /// A replica accepted a read request.
     ReadTaken {
-        /// The group.
+        /// The shard that is read.
         shard: ShardId,
-        /// Names the read within its store.
+        /// Identifies the read within its store.
         token: u64,
     },
-    /// A replica answers a read.
+    /// A replica responded to a read request.
     ReadAnswered {
-        /// The group.
+        /// The shard that was read.
         shard: ShardId,
-        /// The replica.
+        /// The replica that served the read.
         replica: ReplicaId,
-        /// Names the read within its store.
+        /// Identifies the read within its store.
         token: u64,
-        /// The applied index in the view that the answer comes from.
+        /// The applied index of the view from which the read was served.
         applied: u64,
     },
-    /// A committed command changes the row of a key.
+    /// A committed command changed the row of a key.
     Wrote {
-        /// The group.
+        /// The shard that owns the key.
         shard: ShardId,
-        /// The replica.
+        /// The replica that applied the command.
         replica: ReplicaId,
-        /// The index of the entry.
+        /// The log index of the entry that contains the command.
         index: u64,
-        /// The number of the command within the entry.
+        /// The position of the command within the entry.
         command: u32,
-        /// The number of changes that this command has made to the key before. Those of a pipeline share a command.
+        /// The number of earlier changes to this key by the same command. The writes of a pipeline share one command.
         step: u32,
-        /// The change.
+        /// The key, and its row before and after the change.
         change: RowChange,
     },
-    /// A store keeps rows that no replica of its own holds any longer, since it knows of no other copy.
+    /// A store keeps an orphaned range, whose rows belong to none of its replicas, because it knows of no other copy.
     RemnantKept {
-        /// Their keys.
+        /// The keys of the orphaned rows.
         range: KeyRange,
     },
-    /// A replica without a majority takes its whole log for committed. The last writes of its keys may be lost.
+    /// A replica that lost its quorum treats its whole log as committed. The latest writes to its keys may be lost.
     Recovers {
-        /// Its keys.
+        /// The key range of the recovered replica.
         range: KeyRange,
-        /// Its epoch.
+        /// The epoch of the recovered replica.
         epoch: Epoch,
     },
-    /// Prophet's leader sends the list of users to a node.
+    /// Prophet's leader sent the list of users to a node.
     UsersSent {
-        /// The term that it leads.
+        /// The term of Prophet's leader.
         term: u64,
-        /// Its applied index.
+        /// The applied index of Prophet's leader.
         applied: u64,
-        /// The hash of the list.
+        /// The hash of the user list.
         hash: u64,
     },
-    /// A node judges requests by this list of users from now on.
+    /// A node started to authorize requests with a new list of users.
     UsersKnown {
-        /// The hash of the list.
+        /// The hash of the user list.
         hash: u64,
     },
-    /// Prophet acknowledges a command of an administrator.
+    /// Prophet acknowledged an administrator's command.
     PolicyDecided {
-        /// Each policy with this stamp or a higher one has it.
+        /// Every policy with this stamp or a higher one reflects the command.
         stamp: u64,
     },
-    /// A node has a policy on its disk.
+    /// A node has persisted a policy from Prophet.
     PolicyKnown {
-        /// Its stamp.
+        /// The stamp of the policy. A policy with a higher stamp is never older.
         stamp: u64,
     },
-    /// A node has this memory of data folders on its disk.
+    /// A node has persisted its fencing state, which is what it knows about all data directories.
     FoldersSaved {
-        /// Its own incarnation.
+        /// The node's own incarnation.
         own: Incarnation,
-        /// The last incarnation that it has admitted of each other folder.
+        /// The latest incarnation that the node has admitted for each other data directory.
         admitted: Vec<Incarnation>,
-        /// The stores that it knows as gone.
+        /// The stores that the node knows to have permanently left the cluster.
         gone: Vec<StoreId>,
     },
-    /// A committed command deletes all values of a range. Their rows change later, with [`Cause::Sweep`].
+    /// A committed command deleted all values in a range. The rows are removed later, with [`Cause::Sweep`].
     RangeDeleted {
-        /// The group.
+        /// The shard that owns the range.
         shard: ShardId,
-        /// The replica.
+        /// The replica that applied the command.
         replica: ReplicaId,
-        /// The index of the entry.
+        /// The log index of the entry that contains the command.
         index: u64,
-        /// The number of the command within the entry.
+        /// The position of the command within the entry.
         command: u32,
         /// The epoch of the shard.
         epoch: Epoch,
-        /// The keys.
+        /// The deleted key range.
         range: KeyRange,
     },
-    /// A replica applied the command after which its shard serves nothing, and waits to be merged.
+    /// A replica applied the command that freezes its shard for a merge. The shard serves no requests from then on.
     Frozen {
-        /// The replica.
+        /// The replica that applied the command.
         replica: ReplicaId,
-        /// Its shard.
+        /// The descriptor of the frozen shard.
         shard: Shard,
     },
-    /// A committed command merges `right` into another shard, so this store destroys the older owners of its keys.
+    /// A committed command merges `right` into another shard, so this store destroys the replicas that owned those keys
+    /// before.
     Absorbing {
-        /// The shard that grows.
+        /// The shard that takes over the keys of `right`.
         shard: ShardId,
-        /// The frozen shard, which ends.
+        /// The descriptor of the frozen shard, which ceases to exist.
         right: Shard,
     },
     /// A replica applied a merge.
     Merged {
-        /// The replica.
+        /// The replica that applied the merge.
         replica: ReplicaId,
-        /// Its descriptor after the merge.
+        /// The descriptor of the surviving shard after the merge.
         left: Shard,
-        /// The last descriptor of the shard that has ended.
+        /// The last descriptor of the shard that was merged away.
         right: Shard,
-        /// Whether the replica leads the grown shard.
+        /// Whether the replica leads the surviving shard.
         leads: bool,
     },
-    /// A store takes writes again after its pause for a cut. The times are those of its own clock.
+    /// A store resumed writes after pausing them for a consistent snapshot. Times are on the store's own clock.
     Resumed {
-        /// The beginning of the pause.
+        /// When the write pause began.
         since: Instant,
-        /// Its length.
+        /// How long the write pause lasted.
         lasted: Duration,
     },
 }
 
-/// The change of a key's row.
+/// A change to the row of one key, as reported in a trace event.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct RowChange {
-    /// The key.
+    /// The key whose row changed.
     pub key: Bytes,
-    /// The epoch of its shard.
+    /// The epoch of the key's shard.
     pub epoch: Epoch,
-    /// The time of its shard.
+    /// The time on the shard's clock.
     pub time: u64,
-    /// The command.
+    /// The kind of command that made the change.
     pub cause: Cause,
-    /// The row that the replica has found.
+    /// The row before the change.
     pub before: RowState,
-    /// The row that it leaves.
+    /// The row after the change.
     pub after: RowState,
     /// Whether the key is locked after the change.
     pub is_locked: bool,
-    /// The XXH3 hash of the value, if the change writes one. Only a simulation computes it.
+    /// The XXH3 hash of the value, if the change writes one. Only computed in simulations.
     pub value_hash: Option<u64>,
 }
 
-/// What a [`Fact::Decision`] is about.
+/// The category of a [`Fact::Decision`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum DecisionKind {
-    /// An operator begins to repair a shard.
+    /// Prophet started an operator that repairs a shard.
     Repair,
-    /// An operator of another kind begins, or cannot begin again.
+    /// Prophet started an operator other than a repair, or could not restart one.
     Move,
-    /// An operator has ended.
+    /// An operator finished or was cancelled.
     OperatorEnd,
-    /// Anything else, such as the state of a store, a setting or a merge.
+    /// Any other decision, such as one about a store's state, a setting or a merge.
     Other,
 }
 
-/// The command that changes a row.
+/// The kind of command that changed a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Cause {
-    /// A write. If its condition does not hold, the row only remembers its id.
+    /// A non-transactional write. If its condition fails, the row only records the write's id.
     Write {
-        /// Its id, if it has one.
+        /// The id by which retries of the write are deduplicated, if it has one.
         id: Option<[u8; 16]>,
-        /// Whether its condition holds.
+        /// Whether the write's condition held, so that the write took effect.
         is_done: bool,
     },
-    /// The removal of a value whose TTL is over, or of ids that are to be forgotten.
+    /// The removal of an expired value, or of write ids that no longer need to be remembered.
     Expiry,
-    /// A lock is taken, changed or released. The content stays.
+    /// A lock was acquired, changed or released. The value is unchanged.
     Lock,
-    /// A transaction changes the content, and releases the key if it has locked it.
+    /// A transaction changed the value, and released its lock on the key if it held one.
     Transaction {
-        /// The id that the key remembers for it, if there is one.
+        /// The write id that the key records for the transaction, if any.
         id: Option<[u8; 16]>,
     },
-    /// A value leaves its row that no request has found since [`Fact::RangeDeleted`].
+    /// The physical removal of a value that has been invisible since a [`Fact::RangeDeleted`].
     Sweep,
-    /// A merge brings the row from another shard. Its times move to the clock of this one, and all else stays.
+    /// A merge moved the row here from another shard. Its timestamps are converted to this shard's clock, and
+    /// everything else is unchanged.
     Merge,
 }
 
-/// The row of a key. Without a row all is zero or `None`.
+/// A summary of a key's row. If the row does not exist, all fields are zero or `None`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct RowState {
     /// The hash of the key and the whole row.
     pub hash: u64,
-    /// Bytes of the key and its value.
+    /// The combined size of the key and its value, in bytes.
     pub bytes: u64,
-    /// The version of its value.
+    /// The version of the key's value, if it has one.
     pub version: Option<u64>,
-    /// The time of the shard after which the value is removed.
+    /// The time on the shard's clock after which the value expires, if it has a TTL.
     pub expiry: Option<u64>,
 }
 
 impl Fact {
-    /// Whether it is true before the batch of its turn is committed, as a message that leaves then shows.
+    /// Returns whether the event takes effect before its turn's batch is committed. Messages that are sent ahead of the
+    /// commit can already reveal such an event.
     pub fn is_early(&self) -> bool {
         matches!(
             self,
@@ -442,7 +447,7 @@ impl Fact {
         )
     }
 
-    /// Whether it comes with each read or write. Only checks have a use for so many.
+    /// Returns whether the event occurs for every read or write. Such events are too frequent for anything but checks.
     pub fn is_of_each_request(&self) -> bool {
         matches!(
             self,
@@ -454,7 +459,7 @@ impl Fact {
         )
     }
 
-    /// The fact to report before the commit that makes this one true.
+    /// Returns the event, if any, to report before the commit that makes this event durable.
     pub fn before_commit(&self) -> Option<Fact> {
         match *self {
             Fact::Voted { shard, replica, vote, .. } if !vote.is_none() => Some(Fact::Voting { shard, replica }),
@@ -463,50 +468,51 @@ impl Fact {
     }
 }
 
-/// A message that came at the wrong time.
+/// The ways in which a message can be stale, duplicated or premature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Stale {
-    /// A request for another version of the shard's range. The refusal has the new routes.
+    /// A request for a different version of the shard's key range. The rejection carries the current routes.
     Route,
-    /// A request whose envelope came before, or is from an earlier incarnation of its sender. It is dropped.
+    /// A request that was already received, or that comes from an earlier incarnation of its sender. It is dropped.
     Duplicate,
-    /// A request whose sender has stopped waiting. It is refused.
+    /// A request whose sender has already timed out. It is rejected.
     Late,
-    /// An order of Prophet for an older membership. It is void.
+    /// An order from Prophet that refers to an older membership. It is ignored.
     Order,
-    /// A message of a removed replica. The sender is notified of its removal.
+    /// A message from a removed replica. The sender is notified of its removal.
     Removed,
-    /// A message for a destroyed replica, or for one before it. It is dropped.
+    /// A message for a destroyed replica, or for one of its predecessors. It is dropped.
     Destroyed,
-    /// A message for a replica that does not exist yet. It waits, within limits.
+    /// A message for a replica that does not exist yet. It is buffered, up to a limit.
     Early,
 }
 
-/// A part of a node that counts what it has under way.
+/// A component of a node that reports counts of its pending work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Part {
-    /// The store.
+    /// The store and its replicas.
     Store,
-    /// Calls to other nodes, and of other nodes.
+    /// RPCs to and from other nodes.
     Calls,
 }
 
-/// An operation on a disk.
+/// A trace event about a disk operation of the storage engine.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum DiskFact {
-    /// A commit ended.
+    /// A batch was committed to disk.
     Committed {
-        /// Bytes of keys and values that were put, and of keys that were deleted.
+        /// The size in bytes of all written keys and values, plus that of all deleted keys.
         bytes: u64,
     },
-    /// The disk gave an error; the node stops.
+    /// The disk returned an error, so the node stops.
     Failed(String),
-    /// A flush begins to write a full segment of the journal to this file.
+    /// A flush started to write a full WAL segment to the named data file.
     Flushing(&'static str),
-    /// The flush has ended: the file has the rows, and they have left the memory.
+    /// A flush finished: the named data file contains the rows, and they were evicted from memory.
     Flushed(&'static str),
-    /// A commit wrote itself and all rows in memory to this file, since the journal had no space for it.
+    /// A commit did not fit into the WAL, so it was written directly to the named data file, along with all rows in
+    /// memory.
     WroteThrough(&'static str),
-    /// The node takes the value of this key for damaged on all its replicas.
+    /// The node concluded that the value of this key is corrupt on all replicas.
     ValueLost(String),
 }

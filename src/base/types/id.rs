@@ -1,4 +1,4 @@
-//! Ids. Each has its own type, so that no two can be mixed up. Zero means "not yet known".
+//! Identifiers. Each kind has its own type, so that they cannot be mixed up. Zero means "not yet known".
 
 use std::fmt;
 
@@ -12,7 +12,7 @@ macro_rules! id {
         pub struct $name(pub u64);
 
         impl $name {
-            /// Not yet known, or none.
+            /// The zero id, which means absent or not yet known.
             pub const NONE: Self = Self(0);
 
             /// Whether this is [`Self::NONE`].
@@ -36,63 +36,66 @@ macro_rules! id {
 }
 
 id!(
-    /// A shard, and the raft group that replicates it. Prophet gives each id once.
+    /// Identifies a shard, and the raft group that replicates it. Prophet never assigns the same id twice.
     ShardId,
     "shard-"
 );
 id!(
-    /// A store: the data of a node. Prophet gives the id at the first registration, once.
+    /// Identifies a store, which holds the data of one node. Prophet assigns a unique id at the first registration.
     StoreId,
     "store-"
 );
 id!(
-    /// A replica of a shard, or a member of Prophet's group. An id is never reused: a replica that returns to the same
-    /// store has another one, so that late messages are told apart.
+    /// Identifies a replica of a shard, or a member of Prophet's raft group. Ids are never reused: a replica that
+    /// returns to the same store gets a new one, so that delayed messages can be recognized.
     ReplicaId,
     "replica-"
 );
 id!(
-    /// A cluster. The Prophet node that founds it draws the id.
+    /// Identifies a cluster. The Prophet node that bootstraps the cluster picks the id at random.
     ClusterId,
     "cluster-"
 );
 id!(
-    /// A data folder. The id is drawn when the folder is created, and stays over restarts. A new folder has another
-    /// one; a copy has the same one and a lower [`Incarnation`].
+    /// Identifies a data directory. The token is picked at random when the directory is created, and survives restarts.
+    /// A copy of the directory has the same token, but a lower [`Incarnation`].
     NodeToken,
     "node-"
 );
-/// One run of a node, from its start to its end. Each start raises the durable number in the low 32 bits, so that a
-/// message to an earlier incarnation is told apart. It also draws a random part, [`Incarnation::RANDOM_BITS`] above:
-/// two copies of one folder come to the same number, but to different random parts. A JSON number holds both exactly.
+/// Identifies one run of a node, from start to exit.
 ///
-/// Incarnations are ordered by their numbers. Of two with the same number it is not known which came later.
+/// The low 32 bits are a persisted counter that each start increments, so that messages to an earlier incarnation can
+/// be recognized. The [`Incarnation::RANDOM_BITS`] above them are picked at random on each start: two copies of one
+/// data directory reach the same counter, but get different random parts. The whole value fits exactly into a JSON
+/// number.
+///
+/// Incarnations are ordered by their counters. If the counters are equal, it is unknown which incarnation came later.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Incarnation(pub u64);
 
-/// A version of a data folder: an incarnation, and the number of batches in all files of the folder. Other nodes
-/// remember the last durable version that they heard of. The folder itself lists the version at which each incarnation
-/// began.
+/// A version of a data directory: an incarnation, and the number of batches committed to all its files. Other nodes
+/// remember the latest durable version that they have seen. The directory itself records the version at which each
+/// incarnation started.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct FolderVersion {
-    /// The incarnation.
+    /// The incarnation of the node that wrote this version.
     pub incarnation: Incarnation,
-    /// The number of batches.
+    /// The number of batches committed to all files of the data directory.
     pub batch: u64,
 }
 
 id!(
-    /// A request between nodes, unique within one incarnation of the asking node.
+    /// Identifies an RPC between nodes. The id is unique within one incarnation of the calling node.
     CallId,
     "call-"
 );
 
 impl Incarnation {
-    /// Not yet known, or none.
+    /// The zero incarnation, which means absent or not yet known.
     pub const NONE: Self = Self(0);
 
-    /// Bits of the random part.
+    /// The number of random bits above the 32-bit counter.
     pub const RANDOM_BITS: u32 = 20;
 
     /// Whether this is [`Self::NONE`].
@@ -100,19 +103,20 @@ impl Incarnation {
         self == Self::NONE
     }
 
-    /// The next incarnation, with a random part from `random`.
+    /// Returns the next incarnation, taking its random part from `random`.
     pub fn next(self, random: u64) -> Incarnation {
         let random = random & ((1 << Self::RANDOM_BITS) - 1);
         Incarnation(random << 32 | u64::from(self.number() + 1))
     }
 
-    /// The number of incarnations up to this one.
+    /// Returns the counter, which is the number of starts up to and including this one.
     pub fn number(self) -> u32 {
         self.0 as u32
     }
 
-    /// Whether a folder that was seen in the incarnation `heard` can have come to this one: it is the same or a later
-    /// one. Another incarnation with the same number is a copy's.
+    /// Returns whether a data directory that was last seen at incarnation `heard` can have reached this one, which must
+    /// be the same or a later incarnation. A different incarnation with the same counter belongs to a copy of the
+    /// directory.
     pub fn may_follow(self, heard: Incarnation) -> bool {
         self == heard || self.number() > heard.number()
     }
@@ -150,7 +154,8 @@ impl fmt::Debug for Incarnation {
 }
 
 impl ShardId {
-    /// The group of Prophet's metadata. It has an engine of its own, so its id cannot meet that of a shard.
+    /// The id of Prophet's metadata group. The group has its own storage engine, so the id cannot collide with a
+    /// shard's.
     pub const METADATA: ShardId = ShardId(0);
 }
 

@@ -1,10 +1,10 @@
-//! The shard of each key, by descriptors of different ages.
+//! Maps the key space to shards, given a mix of current and stale shard descriptors.
 
 use std::collections::BTreeMap;
 
 use super::{KeyRange, Shard, ShardId};
 
-/// The newest descriptor of each shard, ascending by id.
+/// Returns the newest descriptor of each shard, sorted by shard id.
 pub fn newest<'a>(all: impl IntoIterator<Item = &'a Shard>) -> Vec<&'a Shard> {
     let mut newest: BTreeMap<ShardId, &Shard> = BTreeMap::new();
     for shard in all {
@@ -16,25 +16,27 @@ pub fn newest<'a>(all: impl IntoIterator<Item = &'a Shard>) -> Vec<&'a Shard> {
     newest.into_values().collect()
 }
 
-/// Whether `key` is that of the head of an etcd keyspace. Each commit writes the head and a new row right before it. With a
-/// shard boundary between the two, every commit would need twice the round trips, for as long as the keyspace is busy.
+/// Returns whether `key` is the head row of an etcd keyspace. Every commit writes the head and a new row directly
+/// before it. A shard boundary between the two would double the round trips of every commit, for as long as the
+/// keyspace is busy.
 #[doc(hidden)]
 pub fn is_etcd_head(key: &[u8]) -> bool {
     let Some(rest) = key.strip_prefix(&[0xff; 17]).and_then(|rest| rest.strip_prefix(b"s")) else { return false };
     rest.strip_suffix(b"\0m").is_some_and(|name| !name.contains(&0))
 }
 
-/// Shards whose ranges do not overlap.
+/// A partition of the key space into non-overlapping shards, and the gaps between them.
 #[derive(Debug)]
 pub struct Layout {
-    /// The shards, ascending by range. An old descriptor ends where the first shard begins that was split off it.
+    /// The shards, sorted by range. A stale descriptor is truncated at the first shard that was split off it.
     pub shards: Vec<Shard>,
-    /// The keys of shards that no descriptor names, ascending.
+    /// The ranges that no descriptor covers, in ascending order.
     pub gaps: Vec<KeyRange>,
 }
 
 impl Layout {
-    /// Where two descriptors overlap, the one with the higher version has the keys: it comes of the other one.
+    /// Builds a layout from shard descriptors. Where two overlap, the one with the higher version owns the keys, since
+    /// it was derived from the other.
     pub fn new<'a>(all: impl IntoIterator<Item = &'a Shard>) -> Layout {
         let mut all = newest(all);
         all.sort_by_key(|shard| std::cmp::Reverse(shard.epoch.version));

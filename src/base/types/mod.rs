@@ -1,4 +1,4 @@
-//! Plain values that all modules use: ids, peers, key ranges, epochs, shards, time, users and random numbers.
+//! Basic types that all modules use: ids, peers, key ranges, epochs, shards, time, users and random numbers.
 
 mod attempts;
 mod epoch;

@@ -4,8 +4,8 @@ use std::cmp::Ordering;
 
 use super::KeyRange;
 
-/// The direction of a scan. A scan goes on at a *position*, which lies between two keys: an ascending one takes it as
-/// the start of its range, and a descending one as the end.
+/// The direction of a scan. A scan resumes at a *position*, which lies between two keys. An ascending scan uses the
+/// position as the start of its remaining range, and a descending scan as the end.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Order {
     /// From the first key to the last one.
@@ -16,12 +16,12 @@ pub enum Order {
 }
 
 impl Order {
-    /// Descending if `is_reverse`.
+    /// Returns `Descending` if `is_reverse`, and `Ascending` otherwise.
     pub fn reversed_if(is_reverse: bool) -> Order {
         if is_reverse { Order::Descending } else { Order::Ascending }
     }
 
-    /// Less if a scan reads `key` before `other`.
+    /// Compares two keys in scan order: the result is `Less` if the scan reads `key` before `other`.
     #[inline]
     pub fn compare(self, key: &[u8], other: &[u8]) -> Ordering {
         match self {
@@ -30,7 +30,7 @@ impl Order {
         }
     }
 
-    /// Takes the item of ascending `items` that a scan reads first.
+    /// Takes the next item in scan order from `items`, which must be sorted in ascending order.
     #[inline]
     pub fn next<I: DoubleEndedIterator>(self, items: &mut I) -> Option<I::Item> {
         match self {
@@ -39,7 +39,7 @@ impl Order {
         }
     }
 
-    /// The position at which a scan of `range` begins.
+    /// Returns the position at which a scan of `range` begins.
     pub fn beginning(self, range: &KeyRange) -> &[u8] {
         match self {
             Order::Ascending => &range.start,
@@ -47,7 +47,7 @@ impl Order {
         }
     }
 
-    /// The position from which a scan reads `key` before any other possible key.
+    /// Returns the position from which a scan resumes exactly at `key`, inclusively.
     pub fn position_of<K: AsRef<[u8]> + From<Vec<u8>>>(self, key: K) -> K {
         match self {
             Order::Ascending => key,
@@ -55,7 +55,7 @@ impl Order {
         }
     }
 
-    /// Whether a scan of `range` reads `key` before any other possible key.
+    /// Returns whether `key` is the first possible key that a scan of `range` reads.
     pub fn begins_with(self, range: &KeyRange, key: &[u8]) -> bool {
         match self {
             Order::Ascending => range.start == key,
@@ -63,13 +63,13 @@ impl Order {
         }
     }
 
-    /// The part of `range` that a scan has yet to read at `position`, if there is one.
+    /// Returns the part of `range` that remains to be scanned from `position`, or `None` if nothing remains.
     pub fn rest(self, range: KeyRange, position: &[u8]) -> Option<KeyRange> {
         let rest = match self {
             Order::Ascending => KeyRange { start: position.to_vec(), ..range },
             Order::Descending => KeyRange { end: position.to_vec(), ..range },
         };
-        // An empty end would be the end of all keys, and this position is before them all.
+        // In a descending scan an empty position lies before all keys, but as a range end it would mean unbounded.
         let is_before_all = self == Order::Descending && position.is_empty();
         (rest.contains(&rest.start) && !is_before_all).then_some(rest)
     }

@@ -4,19 +4,20 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// The keys `start <= key < end`. An empty `end` is the end of the key space, so the range of all keys is the
-/// default value.
+/// The half-open range of keys `start <= key < end`. An empty `end` means unbounded, so the default value covers all
+/// keys.
 #[derive(Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub struct KeyRange {
-    /// The first key inside.
+    /// The inclusive start key.
     #[serde(with = "in_one_piece")]
     pub start: Vec<u8>,
-    /// The first key beyond; empty for "no end".
+    /// The exclusive end key, or empty if the range is unbounded.
     #[serde(with = "in_one_piece")]
     pub end: Vec<u8>,
 }
 
-/// serde copies a `Vec<u8>` byte by byte, and most messages have a range. postcard gives both forms the same bytes.
+/// Serializes a key as one byte string. By default serde copies a `Vec<u8>` byte by byte, which is slow, and most
+/// messages contain a range. postcard encodes both forms identically.
 mod in_one_piece {
     use serde::{Deserialize, Deserializer, Serializer};
 
@@ -30,19 +31,19 @@ mod in_one_piece {
 }
 
 impl KeyRange {
-    /// All keys.
+    /// Returns the range of all keys.
     pub fn all() -> Self {
         Self::default()
     }
 
-    /// This key alone.
+    /// Returns the range that contains only `key`.
     pub fn of_key(key: &[u8]) -> Self {
         KeyRange { start: key.to_vec(), end: [key, &[0]].concat() }
     }
 
-    /// The keys that begin with `prefix`.
+    /// Returns the range of all keys that begin with `prefix`.
     pub fn of_prefix(prefix: &[u8]) -> Self {
-        // The next prefix of the same length or shorter: 0xff has no successor.
+        // The end is the prefix with its last byte incremented. Trailing 0xff bytes have no successor, so drop them.
         let mut end = prefix.to_vec();
         while end.pop_if(|last| *last == u8::MAX).is_some() {}
         if let Some(last) = end.last_mut() {
@@ -51,17 +52,17 @@ impl KeyRange {
         KeyRange { start: prefix.to_vec(), end }
     }
 
-    /// Whether `key` is inside.
+    /// Returns whether the range contains `key`.
     pub fn contains(&self, key: &[u8]) -> bool {
         key >= self.start.as_slice() && (self.end.is_empty() || key < self.end.as_slice())
     }
 
-    /// Whether the two share a key.
+    /// Returns whether the two ranges have a key in common.
     pub fn overlaps(&self, other: &KeyRange) -> bool {
         (other.end.is_empty() || self.start < other.end) && (self.end.is_empty() || other.start < self.end)
     }
 
-    /// The keys that are in both.
+    /// Returns the intersection of the two ranges, or `None` if they do not overlap.
     pub fn shared_with(&self, other: &KeyRange) -> Option<KeyRange> {
         let end = match (self.end.is_empty(), other.end.is_empty()) {
             (true, _) => &other.end,
@@ -77,13 +78,14 @@ impl KeyRange {
         self.start <= inner.start && (self.end.is_empty() || !inner.end.is_empty() && inner.end <= self.end)
     }
 
-    /// Whether this range goes on behind `end`, the end of another one.
+    /// Returns whether this range contains `end`, the exclusive end of another range, and thus extends past that range.
     #[doc(hidden)]
     pub fn reaches_beyond(&self, end: &[u8]) -> bool {
         !end.is_empty() && self.contains(end)
     }
 
-    /// The parts of this range that are in none of `held`, ascending. Ranges in `held` may overlap.
+    /// Subtracts the ranges in `held` from this range, and returns the remaining parts in ascending order. The ranges
+    /// in `held` may overlap.
     pub fn without(&self, mut held: Vec<KeyRange>) -> Vec<KeyRange> {
         held.retain(|range| range.overlaps(self));
         held.sort_by(|a, b| a.start.cmp(&b.start));
@@ -105,13 +107,14 @@ impl KeyRange {
         rest
     }
 
-    /// The keys of all `ranges`, as ranges that ascend and do not touch.
+    /// Returns the union of `ranges`, as sorted ranges that neither overlap nor touch.
     #[doc(hidden)]
     pub fn union(ranges: Vec<KeyRange>) -> Vec<KeyRange> {
         KeyRange::all().without(KeyRange::all().without(ranges))
     }
 
-    /// The range cut at `keys` (ascending), left to right. Keys at or outside the boundaries cut nothing.
+    /// Splits the range at the sorted `keys`, and returns the parts in order. Keys at or outside its bounds are
+    /// ignored.
     pub fn cut(&self, keys: &[Vec<u8>]) -> Vec<KeyRange> {
         let mut ranges = vec![self.clone()];
         for key in keys {
@@ -132,10 +135,10 @@ impl fmt::Debug for KeyRange {
     }
 }
 
-/// Bytes that are shown of each end of a long key.
+/// The number of bytes that are displayed from each end of a long key.
 const SHOWN: usize = 24;
 
-/// A key for logs and errors: of a long one both ends and the length.
+/// Formats a key for logs and errors. A long key is abbreviated to its first and last bytes, and its length.
 pub fn brief(key: &[u8]) -> String {
     if key.len() <= 3 * SHOWN {
         return key.escape_ascii().to_string();

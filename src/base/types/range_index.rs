@@ -1,7 +1,7 @@
-//! Finds the watchers of a key without a look at the others.
+//! An index that finds the watchers of a key without scanning all watchers.
 //!
-//! A range is filed under its *stem*, the longest prefix that all its keys share. So the ranges that contain a key are
-//! under the prefixes of that key.
+//! Each range is indexed by its *stem*, the longest prefix that all its keys share. The ranges that contain a key are
+//! therefore found under the prefixes of that key.
 
 use std::{
     collections::BTreeMap,
@@ -10,18 +10,19 @@ use std::{
 
 use super::KeyRange;
 
-/// The watchers of one range, by their numbers.
+/// All watchers that watch the same key range.
 pub struct Topic<W> {
-    /// The range.
+    /// The watched key range.
     pub range: KeyRange,
-    /// Its watchers.
+    /// The watchers of the range, by their numeric ids.
     pub watchers: BTreeMap<u64, W>,
 }
 
-/// Watchers, by their ranges.
+/// An index of watchers by the key ranges that they watch.
 pub struct RangeIndex<W> {
+    /// The watched ranges, by the longest prefix that all keys of a range share (its stem).
     by_stem: BTreeMap<Vec<u8>, Vec<Topic<W>>>,
-    /// The number of stems of each length.
+    /// The number of stems of each length, so that a lookup only tries prefix lengths that exist.
     lengths: BTreeMap<usize, usize>,
 }
 
@@ -32,7 +33,7 @@ impl<W> Default for RangeIndex<W> {
 }
 
 impl<W> RangeIndex<W> {
-    /// Adds a watcher. No other one of its range may have this `number`.
+    /// Adds a watcher. `number` must be unique among the watchers of `range`.
     pub fn insert(&mut self, range: &KeyRange, number: u64, watcher: W) {
         let stem = stem(range);
         let topics = self.by_stem.entry(stem.to_vec()).or_insert_with(|| {
@@ -45,7 +46,7 @@ impl<W> RangeIndex<W> {
         }
     }
 
-    /// Removes a watcher that was inserted.
+    /// Removes a watcher, which must have been inserted before.
     pub fn remove(&mut self, range: &KeyRange, number: u64) {
         let stem = stem(range);
         let topics = self.by_stem.get_mut(stem).expect("the watcher was inserted");
@@ -61,7 +62,7 @@ impl<W> RangeIndex<W> {
         }
     }
 
-    /// The topics that share a key with `range`.
+    /// Returns the watched ranges that overlap `range`, each with its watchers.
     pub fn overlapping<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = &'a Topic<W>> {
         let KeyRange { start, end } = range;
         let prefixes = self.lengths.range(..=start.len()).filter_map(|(length, _)| self.by_stem.get(&start[..*length]));
@@ -70,15 +71,16 @@ impl<W> RangeIndex<W> {
         prefixes.chain(inside).flatten().filter(|topic| topic.range.overlaps(range))
     }
 
-    /// The watchers of those topics.
+    /// Returns all watchers whose ranges overlap `range`.
     pub fn watchers<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = &'a W> {
         self.overlapping(range).flat_map(|topic| topic.watchers.values())
     }
 }
 
+/// Returns the longest prefix that all keys in `range` share.
 fn stem(range: &KeyRange) -> &[u8] {
     let shared = range.start.iter().zip(&range.end).take_while(|(one, other)| one == other).count();
-    // The end of a prefix's range differs from the prefix in its last byte.
+    // The end of a prefix range differs from the prefix in its last byte, so the stem may be one byte longer.
     let longer = range.start.get(..=shared).filter(|prefix| KeyRange::of_prefix(prefix).covers(range));
     longer.unwrap_or(&range.start[..shared])
 }

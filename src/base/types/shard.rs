@@ -1,4 +1,4 @@
-//! A shard's descriptor: which keys, which replicas, which epoch.
+//! Shard descriptors, which hold a shard's key range, replicas and epoch.
 
 use std::fmt;
 
@@ -6,23 +6,23 @@ use serde::{Deserialize, Serialize};
 
 use super::{Epoch, KeyRange, ReplicaId, ShardId, StoreId};
 
-/// Whether a replica counts for quorums.
+/// Whether a replica counts toward quorums.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum PeerRole {
-    /// Votes and counts.
+    /// The replica votes in elections, and counts toward quorums.
     Voter,
-    /// Receives the log, and is promoted once it has caught up.
+    /// The replica only receives the log, and is promoted to voter once it has caught up.
     Learner,
 }
 
 /// One replica of a shard and the store that it lives on.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Peer {
-    /// The replica.
+    /// The replica's id.
     pub replica: ReplicaId,
-    /// Its store.
+    /// The store that hosts the replica.
     pub store: StoreId,
-    /// Voter or learner.
+    /// Whether the replica is a voter or a learner.
     pub role: PeerRole,
 }
 
@@ -33,44 +33,44 @@ impl fmt::Debug for Peer {
     }
 }
 
-/// A shard's descriptor. Only commands of the shard's own raft group change it. All others have a copy that may be
-/// old, which [`Epoch`] shows.
+/// A shard's descriptor. Only commands in the shard's own raft log change it. Everyone else holds a copy that may be
+/// stale, which the [`Epoch`] reveals.
 #[derive(Clone, Default, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Shard {
-    /// The shard.
+    /// The shard's id.
     pub id: ShardId,
-    /// Its keys.
+    /// The key range that the shard owns.
     pub range: KeyRange,
-    /// The version of membership and range.
+    /// The version of the shard's membership and key range.
     pub epoch: Epoch,
-    /// Its replicas, at most one on each store.
+    /// The shard's replicas, at most one on each store.
     pub peers: Vec<Peer>,
 }
 
 impl Shard {
-    /// The replica with this id.
+    /// Returns the shard's replica with the given id, if any.
     pub fn peer(&self, replica: ReplicaId) -> Option<&Peer> {
         self.peers.iter().find(|peer| peer.replica == replica)
     }
 
-    /// The replica on this store.
+    /// Returns the shard's replica on the given store, if any.
     pub fn peer_on(&self, store: StoreId) -> Option<&Peer> {
         self.peers.iter().find(|peer| peer.store == store)
     }
 
-    /// The replicas that vote.
+    /// Returns the replicas that are voters.
     pub fn voters(&self) -> impl Iterator<Item = &Peer> {
         self.peers.iter().filter(|peer| peer.role == PeerRole::Voter)
     }
 }
 
-/// A shard's replicas and its leader, as far as the sender knows.
+/// Routing information for a shard: its descriptor and its leader, as far as the sender knows them.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ShardRoute {
-    /// The descriptor.
+    /// The shard's descriptor.
     pub shard: Shard,
-    /// Its leader, if one is known.
+    /// The shard's leader, if known.
     pub leader: Option<Peer>,
-    /// The leader's term. Of two routes with the same epoch the one with the higher term is newer.
+    /// The leader's term. If two routes have the same epoch, the one with the higher term is newer.
     pub term: u64,
 }

@@ -1,28 +1,29 @@
-//! The key of an ordered map in memory. A search compares dozens of keys, so most of them lie in the nodes of the tree
-//! and not behind a pointer, and their first bytes are compared as one number.
+//! A key type for ordered in-memory maps. A lookup compares dozens of keys, so short keys are stored inline in the tree
+//! nodes instead of behind a pointer, and the first bytes of all keys are compared as one integer.
 
 use std::{borrow::Borrow, cmp::Ordering, ops::Deref};
 
-/// Bytes that are compared as a number.
+/// The length of the key prefix that is stored inline and compared as one integer.
 const PREFIX_BYTES: usize = 16;
 
-/// Ordered as its bytes are.
+/// A map key that sorts like its bytes, but is faster to compare.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SortKey {
-    /// The first bytes, filled up with zeros.
+    /// The first bytes of the key, padded with zeros.
     prefix: [u8; PREFIX_BYTES],
     whole: Whole,
 }
 
+/// Where the complete key is stored: inline in the prefix, or on the heap.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Whole {
-    /// So many bytes of the prefix.
+    /// The key fits into the inline prefix, and has this length.
     Short(u8),
     Long(Box<[u8]>),
 }
 
 impl SortKey {
-    /// A copy of `bytes`.
+    /// Creates a key from a copy of `bytes`.
     pub fn new(bytes: &[u8]) -> SortKey {
         let mut prefix = [0; PREFIX_BYTES];
         let length = bytes.len().min(PREFIX_BYTES);

@@ -1,4 +1,4 @@
-//! Monotonic time as a value. Pure modules get it as an argument.
+//! Monotonic time as a plain value. State machines receive the time as an argument.
 
 use std::{
     fmt,
@@ -6,33 +6,37 @@ use std::{
     time::Duration,
 };
 
-/// Nanoseconds on a node's monotonic clock. Comparable within one incarnation of one node only.
+/// A point on a node's monotonic clock, in nanoseconds. Instants are only comparable within one incarnation of one
+/// node.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Hash)]
 pub struct Instant(pub u64);
 
 impl Instant {
-    /// The time since `earlier`; zero if it lies in the future.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is in the future.
     pub fn since(self, earlier: Instant) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
 }
 
-/// A clock without leaps, for counting how long a peer has been silent. Time that passed while the process stood still,
-/// or because its clock was set, does not count as silence of a peer.
+/// A clock that never jumps, for measuring how long a peer has been silent. A pause of the local process or an
+/// adjustment of its clock must not count as silence of the peer.
 #[derive(Clone, Copy, Debug)]
 pub struct Steady {
+    /// The current time of this clock, with jumps removed.
     shown: Instant,
+    /// The latest reading of the underlying clock.
     seen: Instant,
     leap_max: Duration,
 }
 
 impl Steady {
-    /// Starts at `now`. From one call of [`Self::at`] to the next it advances by `leap_max` at the most.
+    /// Creates a clock that starts at `now`, and advances by at most `leap_max` between two calls of [`Self::at`].
     pub fn new(now: Instant, leap_max: Duration) -> Self {
         Steady { shown: now, seen: now, leap_max }
     }
 
-    /// The time without leaps when the clock shows `now`, and the time that this call has left out.
+    /// Advances the clock, given that the underlying clock reads `now`. Returns the time with jumps removed, and the
+    /// duration that this call skipped.
     pub fn at(&mut self, now: Instant) -> (Instant, Duration) {
         let passed = now.since(self.seen);
         self.shown = self.shown + passed.min(self.leap_max);

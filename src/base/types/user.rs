@@ -1,4 +1,4 @@
-//! Users, and what they may do.
+//! Users and their permissions.
 
 use std::time::Duration;
 
@@ -12,25 +12,27 @@ use crate::tagged::Tagged;
 /// A user of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct User {
-    /// The name.
+    /// The user's name.
     pub name: String,
-    /// SHA-256 of the token. The token itself is in the user's hands alone.
+    /// The SHA-256 hash of the user's token. The cluster does not store the token itself.
     pub token_hash: [u8; 32],
-    /// Its rights beside reading and writing keys.
+    /// The user's role, which determines its permissions beyond reading and writing keys.
     pub role: Role,
-    /// The keys that it may use.
+    /// The key prefixes that the user may read or write.
     pub grants: Vec<Grant>,
-    /// Whether it was given the right to back up. A backup shows all keys and the state of the cluster, so this user may
-    /// read those too. An administrator needs no such right.
+    /// Whether the user was granted the permission to take backups. A backup exposes all keys and the cluster's state,
+    /// so such a user may also read those directly. Administrators do not need this permission.
     pub may_back_up: bool,
-    /// The keyspace of etcd's API that it was given in place of its own.
+    /// The etcd keyspace that was assigned to the user in place of its own, if any.
     pub keyspace: Option<String>,
-    /// The tokens that it had before its last rotations. Some of them may have ended.
+    /// The tokens that recent rotations have replaced. Some of them may have expired.
     pub old_tokens: Vec<OldToken>,
-    /// The order of the last three fields in released rows, which only their conversion reads. Empty for a new user.
+    /// The positions at which the released row format stores `may_back_up`, `keyspace` and `old_tokens` among the
+    /// grants. Only used to convert to that format, and empty for a new user.
     pub released_order: Vec<usize>,
-    /// Whether its grants also limit the keys that it may use in [`Self::keyspace`]. Since
-    /// [`super::ClusterVersion::SAFE_DEFAULTS`]. The prefixes of earlier users are unrelated to their etcd keys.
+    /// Whether the user's grants also restrict which keys it may use in [`Self::keyspace`]. Only set from
+    /// [`super::ClusterVersion::SAFE_DEFAULTS`] on, since the prefixes of users created earlier are unrelated to their
+    /// etcd keys.
     pub prefixes_apply: bool,
 }
 
@@ -39,83 +41,83 @@ crate::tagged_fields!(User {
     2 => prefixes_apply,
 });
 
-/// The paths that a user may ask, each role with those of the roles before it.
+/// A user's role, which determines the API routes that it may call. Each role includes the preceding ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// Its keys alone.
+    /// May only access the keys that it was granted.
     #[default]
     Client,
-    /// The state of the cluster, without any key's value.
+    /// May also read the cluster's state, which includes no values of keys.
     Viewer,
-    /// All keys and all commands.
+    /// May access all keys and run all commands.
     Admin,
 }
 
-/// The keys that begin with `prefix` may be read, and perhaps written.
+/// A permission to read, and optionally to write, all keys with a given prefix.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grant {
-    /// The beginning of the keys; empty for all.
+    /// The key prefix. An empty prefix matches all keys.
     pub prefix: Bytes,
-    /// Whether they may be written too.
+    /// Whether the keys may be written as well as read.
     pub may_write: bool,
 }
 
-/// A token that a rotation has replaced, and that stays valid for a while.
+/// A token that was replaced by a rotation, but remains valid for a grace period.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OldToken {
-    /// Its SHA-256.
+    /// The SHA-256 hash of the token.
     pub hash: [u8; 32],
-    /// The time since 1970 from which it is refused, in whole milliseconds.
+    /// The Unix time at which the token expires, truncated to whole milliseconds.
     pub end: Duration,
 }
 
 impl User {
-    /// The administrator that Prophet adds for the token of a secret file.
+    /// The name of the administrator that Prophet creates for the token in a secret file.
     #[doc(hidden)]
     pub const FIRST_ADMIN: &str = "admin";
 
-    /// The temporary administrator with which a restore protects a cluster that has no users yet.
+    /// The name of the temporary administrator that a restore creates to protect a cluster that has no users yet.
     #[doc(hidden)]
     pub const RESTORER: &str = "matrixkv-restore";
 
-    /// A user with the role and the keys that it may use, and no further rights.
+    /// Creates a user with the given role and grants, and no other permissions.
     #[doc(hidden)]
     pub fn new(name: String, token_hash: [u8; 32], role: Role, grants: Vec<Grant>) -> User {
         User { name, token_hash, role, grants, ..User::blank() }
     }
 
-    /// What [`Self::is_name`] takes.
+    /// Describes the names that [`Self::is_name`] accepts, for error messages.
     #[doc(hidden)]
     pub const VALID_NAMES: &str = "1 to 64 letters, digits and any of -_.@ are valid";
 
-    /// Whether this is well-formed as the name of a user or of a keyspace.
+    /// Returns whether `name` is a valid name for a user or a keyspace.
     #[doc(hidden)]
     pub fn is_name(name: &str) -> bool {
         (1..=64).contains(&name.len())
             && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.@".contains(&byte))
     }
 
-    /// The hashes of its token and of its old ones.
+    /// Returns the hashes of the user's old tokens and of its current token.
     #[doc(hidden)]
     pub fn token_hashes(&self) -> impl Iterator<Item = [u8; 32]> {
         self.old_tokens.iter().map(|old| old.hash).chain([self.token_hash])
     }
 
-    /// Whether it may read all keys, and the users with the hashes of their tokens.
+    /// Returns whether the user may read all keys, and the list of users with their token hashes.
     #[doc(hidden)]
     pub fn may_read_all(&self) -> bool {
         self.role == Role::Admin || self.may_back_up
     }
 
-    /// Whether it may use the routes of `role`.
+    /// Returns whether the user may call the routes that require `role`.
     #[doc(hidden)]
     pub fn has_role(&self, role: Role) -> bool {
         self.role >= role || role == Role::Viewer && self.may_back_up
     }
 
-    /// Tells two lists of users apart.
+    /// Returns a hash of a list of users, to detect whether two lists differ.
     pub fn hash_all(users: &[User]) -> u64 {
         xxh3_64(&postcard::to_vec(users).expect("users are plain values"))
     }
@@ -131,7 +133,7 @@ impl User {
         self.role == Role::Admin || self.grants.iter().any(allows)
     }
 
-    /// Whether the user may read each key that `other` may read, and write each one that it may write.
+    /// Returns whether this user may read every key that `other` may read, and write every key that `other` may write.
     #[doc(hidden)]
     pub fn has_keys_of(&self, other: &User) -> bool {
         (!other.may_read_all() || self.may_read(b""))
@@ -139,7 +141,7 @@ impl User {
             && other.writable_prefixes().iter().all(|prefix| self.may_write(prefix))
     }
 
-    /// The prefixes of the keys that the user may write.
+    /// Returns the key prefixes that the user may write.
     #[doc(hidden)]
     pub fn writable_prefixes(&self) -> Vec<Bytes> {
         if self.role == Role::Admin {
@@ -148,13 +150,13 @@ impl User {
         self.grants.iter().filter(|grant| grant.may_write).map(|grant| grant.prefix.clone()).collect()
     }
 
-    /// The parts of `range` that the user may read, ascending.
+    /// Returns the parts of `range` that the user may read, in ascending order.
     pub fn readable(&self, range: &KeyRange) -> Vec<KeyRange> {
         if self.may_read_all() {
             return vec![range.clone()];
         }
         let prefixes = || self.grants.iter().map(|grant| &grant.prefix);
-        // Ranges of prefixes are disjoint, unless one prefix begins with the other.
+        // Prefix ranges are either disjoint or nested, so keep only the outermost prefixes.
         let outer = prefixes()
             .filter(|prefix| !prefixes().any(|other| other.len() < prefix.len() && prefix.starts_with(other)));
         let mut parts: Vec<_> = outer.filter_map(|prefix| KeyRange::of_prefix(prefix).shared_with(range)).collect();

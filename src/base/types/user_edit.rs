@@ -1,5 +1,5 @@
-//! Changes of a user that keep the rest of it. Prophet applies them to its own copy, so that two administrators do not
-//! undo each other.
+//! Partial updates of a user. Prophet applies each update to its own copy of the user, so that concurrent
+//! administrators do not overwrite each other's changes.
 
 use std::time::Duration;
 
@@ -7,40 +7,41 @@ use serde::{Deserialize, Serialize};
 
 use super::{Grant, OldToken, Role, User};
 
-/// Old tokens that one user may have at a time. Every node has them in memory.
+/// The maximum number of old tokens that one user may have at a time. Every node keeps them in memory.
 const OLD_TOKENS_MAX: usize = 8;
 
-/// A change of a user.
+/// A partial update of a user.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum UserEdit {
-    /// Replaces its token.
+    /// Replaces the user's token.
     Rotate {
-        /// SHA-256 of the new token.
+        /// The SHA-256 hash of the new token.
         token_hash: [u8; 32],
-        /// The time since 1970 at the node that took the command.
+        /// The Unix time on the node that received the command.
         now: Duration,
-        /// All earlier tokens end after this time at the latest.
+        /// The grace period after which all earlier tokens expire at the latest.
         keep_old: Duration,
     },
-    /// Adds the rights that it lacks.
+    /// Adds the permissions that the user does not have yet.
     Grant(Rights),
-    /// Takes rights away. It must have each of them.
+    /// Revokes permissions. Fails unless the user has all of them.
     Revoke(Rights),
 }
 
-/// The rights that a command names.
+/// The permissions that a command grants or revokes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rights {
-    /// A role.
+    /// The role to grant or revoke, if any.
     pub role: Option<Role>,
-    /// Prefixes of keys.
+    /// The key prefixes to grant or revoke.
     pub grants: Vec<Grant>,
-    /// Whether it names the right to back up.
+    /// Whether the permission to take backups is granted or revoked.
     pub may_back_up: bool,
 }
 
 impl User {
-    /// The fields after `edit`. [`Self::edited`] also keeps their order in released rows.
+    /// Applies `edit` to the user's fields. Use [`Self::edited`] to also preserve their order in the released row
+    /// format.
     pub(crate) fn with_edit(mut self, edit: UserEdit) -> Result<User, String> {
         match edit {
             UserEdit::Rotate { token_hash, now, keep_old } => self.rotate(token_hash, now, keep_old)?,
@@ -56,9 +57,10 @@ impl User {
         let mut kept = Vec::new();
         for OldToken { hash, end } in self.old_tokens.iter().copied().chain([replaced]) {
             let end = end.min(last_end);
-            // A command that is repeated finds its token in place.
+            // A retried command finds its new token already in place, which must not become an old token.
             if end > now && hash != token_hash {
-                // Rows have whole milliseconds, and a member that has read its row must judge the next rotation alike.
+                // Truncate to milliseconds as the stored row does, so that a Prophet member that has reloaded the row
+                // handles the next rotation identically.
                 let end = Duration::from_millis(u64::try_from(end.as_millis()).unwrap_or(u64::MAX));
                 kept.push(OldToken { hash, end });
             }
@@ -85,7 +87,7 @@ impl User {
     }
 
     fn revoke(&mut self, Rights { role, grants, may_back_up }: &Rights) -> Result<(), String> {
-        // A typing mistake must not look like success, while the right stays.
+        // Reject a permission that the user lacks: a typo must not look like success while the real one remains.
         let lacks = |right: &str| {
             Err(format!("{} was not given {right}; `matrixkv ctl user list` shows its rights", self.name))
         };
