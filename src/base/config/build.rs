@@ -1,4 +1,4 @@
-//! Builds the configuration from the settings of a file, and sets the fields that are more than the value of one key.
+//! Builds a [`Config`] from parsed settings, and computes the fields that do not map directly to one key.
 
 use std::time::Duration;
 
@@ -6,10 +6,10 @@ use super::keys::Config;
 use super::settings::{Origin, Settings};
 use super::units::{KB, is_loopback};
 
-/// Bytes of a body beside its key and value: the JSON around them, and some escapes.
+/// The bytes that a request body may use in addition to its key and value, for the surrounding JSON and some escapes.
 const BODY_BYTES_OVER: usize = 64 * KB as usize;
 
-/// The configuration, with the default of each key that the file lacks.
+/// Builds the configuration, using the default for every key that is not set.
 pub(super) fn build(settings: &Settings) -> Config {
     let mut config = Config::read(&|path| settings.value(path));
     config.http_address.clone_from(&settings.http_address);
@@ -25,7 +25,7 @@ pub(super) fn build(settings: &Settings) -> Config {
         security.client_cert_auth = true;
     }
 
-    // A batch is one proposal, so it may not be longer.
+    // A batch is a single proposal, so it must not exceed the maximum entry size.
     raft.batch_bytes_max = raft.batch_bytes_max.min(raft.max_entry_bytes);
 
     if !settings.is_given("prophet.name") {

@@ -1,17 +1,17 @@
-//! Checks keys that must fit together.
+//! Validates constraints between configuration keys.
 
 use super::error::{ConfigError, Warning};
 use super::keys::{ClusterSettings, Config};
 use super::units::{MB, bare_address, format_size, is_wildcard, split_address};
 use crate::text::lookalike;
 
-/// Bytes of a frame beside an entry or a chunk: epochs, headers, other messages.
+/// The bytes that a frame reserves in addition to an entry or snapshot chunk, for epochs, headers and other messages.
 const FRAME_BYTES_OVER: u64 = MB;
 
-/// A key, its value as TOML, and what would be valid.
+/// A validation failure: the key, its value as TOML, and a description of the valid values.
 pub(super) type Fault = (&'static str, String, String);
 
-/// A service of this node: the keys and addresses where it listens, and where others reach it.
+/// A port that this node listens on: its bind address and its advertised address, each with its configuration key.
 struct Service<'a> {
     bind_key: &'static str,
     bind: &'a str,
@@ -20,8 +20,8 @@ struct Service<'a> {
 }
 
 impl Config {
-    /// Checks that the keys fit together. The range of each key is checked when a file is read. `file_name` is for
-    /// errors.
+    /// Checks the constraints between keys. The range of each single key is already checked when the file is read.
+    /// `file_name` is used in error messages.
     pub fn validate(&self, file_name: &str) -> Result<(), ConfigError> {
         let checks = [
             check_hosts,
@@ -43,7 +43,7 @@ impl Config {
         }
     }
 
-    /// Keys that have no effect because of other keys.
+    /// Returns a warning for each key that has no effect because of other keys.
     pub(super) fn ignored(&self, file_name: &str) -> Vec<Warning> {
         let ignored = |key: &str, why: &str| Warning::Ignored {
             file: file_name.to_owned(),
@@ -69,7 +69,7 @@ impl Config {
             let why = format!("{host:?} is not among the peers, so this node is a store only; did you mean {peer:?}?");
             warnings.push(Warning::ambiguous(file_name, "host", why));
         }
-        // With `peers` a member asks the others at these URLs whether they have a cluster.
+        // With `peers`, a Prophet member does use these URLs, to ask the other members whether a cluster exists.
         if self.prophet.prophet_node && !self.prophet.external_etcd.is_empty() && self.peers.is_empty() {
             warnings.push(ignored("prophet.external-etcd", "prophet.prophet-node is true"));
         }
@@ -79,7 +79,7 @@ impl Config {
         warnings
     }
 
-    /// The services at which this node listens.
+    /// Returns the ports that this node listens on.
     fn services(&self) -> Vec<Service<'_>> {
         let mut services = vec![
             service("addr-raft", &self.addr_raft, "addr-advertise-raft", &self.addr_advertise_raft),
@@ -102,13 +102,13 @@ impl Config {
         services
     }
 
-    /// Whether the node has no peers, and a host at which no other machine can join it.
+    /// Returns whether the node has no peers and uses the loopback host, so that no other machine can join it.
     pub fn is_alone(&self) -> bool {
         self.peers.is_empty() && self.host.as_deref() == Some("127.0.0.1")
     }
 
-    /// `host:port` at which a browser probably reaches this node. No key advertises the HTTP address, so one on all
-    /// interfaces gets the host that other nodes dial.
+    /// Returns the `host:port` at which a browser can probably reach this node. No key advertises the HTTP address, so
+    /// a wildcard host is replaced with the host that other nodes dial.
     pub fn console_address(&self) -> Option<String> {
         let bound = self.http_address.as_deref()?;
         let (host, port) = split_address(bound)?;
@@ -116,12 +116,12 @@ impl Config {
         Some(if is_wildcard(host) { format!("{advertised}:{port}") } else { bound.to_owned() })
     }
 
-    /// `host:port` of each port that the file has this node bind, with its key.
+    /// Returns the configuration key and the `host:port` of each address that this node is configured to bind.
     pub fn bound_addresses(&self) -> Vec<(&'static str, &str)> {
         self.services().into_iter().map(|service| (service.bind_key, bare_address(service.bind))).collect()
     }
 
-    /// The host of each address that this node binds or advertises.
+    /// Returns the host of each address that this node binds or advertises.
     pub(super) fn service_hosts(&self) -> impl Iterator<Item = &str> {
         let addresses = self.services().into_iter().flat_map(|service| [service.bind, service.advertise]);
         addresses.filter_map(|address| Some(split_address(bare_address(address))?.0))
@@ -180,7 +180,7 @@ fn check_hosts(config: &Config) -> Result<(), Fault> {
         let valid = format!("{is_listed}, since peers {} this host", if is_listed { "names" } else { "does not name" });
         return Err(("prophet.prophet-node", (!is_listed).to_string(), valid));
     }
-    // A peer that is not asked could have a cluster.
+    // The URL lists must cover all other peers, since a peer that is never contacted could already have a cluster.
     let others = config.peers.len() - usize::from(is_listed);
     let lists = [
         ("prophet.external-etcd", &config.prophet.external_etcd),
@@ -194,7 +194,7 @@ fn check_hosts(config: &Config) -> Result<(), Fault> {
     }
 }
 
-/// One lost heartbeat must not cause an election.
+/// Checks that the election timeout is long enough that a single lost heartbeat does not trigger an election.
 fn check_raft(config: &Config) -> Result<(), Fault> {
     let raft = &config.raft;
     if raft.election_timeout_ticks > 2 * raft.heartbeat_ticks {
@@ -205,7 +205,7 @@ fn check_raft(config: &Config) -> Result<(), Fault> {
 }
 
 impl ClusterSettings {
-    /// Whether the settings fit together.
+    /// Checks that the cluster settings are consistent with each other.
     pub(super) fn check(&self) -> Result<(), Fault> {
         if self.low_space_ratio > self.high_space_ratio {
             return Ok(());
@@ -215,7 +215,7 @@ impl ClusterSettings {
     }
 }
 
-/// Every valid proposal must fit into a frame, or no follower would get it.
+/// Checks that every valid proposal fits into a network frame. A larger one could never reach a follower.
 fn check_frames(config: &Config) -> Result<(), Fault> {
     let frame = config.limits.frame_bytes_max;
     let payload_max = frame.saturating_sub(FRAME_BYTES_OVER);
@@ -232,7 +232,7 @@ fn check_frames(config: &Config) -> Result<(), Fault> {
     Err((key, quoted(&format_size(bytes)), valid))
 }
 
-/// A chunk of a snapshot may exceed its size by a row.
+/// Checks that a raft snapshot chunk fits into a network frame. A chunk may exceed its configured size by one row.
 fn check_chunks(config: &Config, payload_max: u64) -> Result<(), Fault> {
     let row = (config.limits.value_bytes_max + config.limits.key_bytes_max) as u64;
     let (chunk, payload_max) = (config.snapshot.snap_chunk_size, payload_max.saturating_sub(row));
@@ -243,7 +243,8 @@ fn check_chunks(config: &Config, payload_max: u64) -> Result<(), Fault> {
     Err(("snapshot.snap-chunk-size", quoted(&format_size(chunk)), valid))
 }
 
-/// A client must be able to write the first key of a shard. Otherwise the shard before it could not be filled.
+/// Checks that no initial split key exceeds the maximum key length. A client must be able to write the first key of a
+/// shard, or else the preceding shard could not be filled.
 fn check_split_keys(config: &Config) -> Result<(), Fault> {
     let limit = config.limits.key_bytes_max;
     let keys = &config.prophet.initial_split_keys;
@@ -295,19 +296,20 @@ fn check_dialable(service: &Service<'_>) -> Result<(), Fault> {
     }
 }
 
+/// Checks that two ports of this node share neither a bind address nor an advertised address.
 fn check_apart(earlier: &Service<'_>, later: &Service<'_>) -> Result<(), Fault> {
     let taken = |by: &str| format!("an address of its own; {by} has this one");
     if collide(bare_address(earlier.bind), bare_address(later.bind)) {
         return Err((later.bind_key, quoted(later.bind), taken(earlier.bind_key)));
     }
-    // The ports for clients need not advertise anything.
+    // Client ports need not have an advertised address.
     if !later.advertise.is_empty() && bare_address(earlier.advertise) == bare_address(later.advertise) {
         return Err((later.advertise_key, quoted(later.advertise), taken(earlier.advertise_key)));
     }
     Ok(())
 }
 
-/// Whether the second address cannot be bound after the first. A wildcard uses its port on every interface.
+/// Returns whether two bind addresses conflict. A wildcard address occupies its port on every interface.
 fn collide(left: &str, right: &str) -> bool {
     let (Some(left), Some(right)) = (split_address(left), split_address(right)) else {
         return left == right;
@@ -319,7 +321,8 @@ pub(super) fn quoted(text: &str) -> String {
     toml::Value::from(text).to_string()
 }
 
-/// Releases before 0.2.0 replaced `{n}` by a number. Taken literally, such a path would start an empty node.
+/// Rejects `{n}` in the name of the data directory. Releases before 0.2.0 replaced it with a number, so taking it
+/// literally would start an empty node.
 fn check_dir_data(config: &Config) -> Result<(), Fault> {
     if config.dir_data.file_name().is_some_and(|name| name.to_string_lossy().contains("{n}")) {
         let valid = "a path without {n}; give each node one of the numbered directories, see docs/upgrades.md";
@@ -328,7 +331,7 @@ fn check_dir_data(config: &Config) -> Result<(), Fault> {
     Ok(())
 }
 
-/// Clients parse it, and some of them exit if that fails.
+/// Checks that the reported etcd version consists of three numbers. Clients parse it, and some exit if that fails.
 fn check_etcd_version(config: &Config) -> Result<(), Fault> {
     let numbers = Vec::from_iter(config.etcd_version.split('.'));
     let is_number = |text: &&str| text.parse::<u16>().is_ok_and(|number| number.to_string() == *text);

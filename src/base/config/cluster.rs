@@ -1,5 +1,5 @@
-//! Settings of the cluster. Prophet's group holds them. The founding node's file gives the first values, and `matrixkv
-//! ctl config set` changes them. The files of other nodes do not count.
+//! Cluster-wide settings, which are stored in Prophet's raft group. The initial values come from the file of the node
+//! that bootstraps the cluster, and `matrixkv ctl config set` changes them. The files of other nodes are ignored.
 
 use std::time::Duration;
 
@@ -11,21 +11,24 @@ use super::{
     units::TB,
 };
 
-/// The shortest heartbeat interval that a short down-time can cause. With a shorter one a store would do little else.
+/// The lower bound on the heartbeat interval when a short down-time reduces it. With a shorter interval, a store would
+/// do little but send heartbeats.
 const HEARTBEAT_MIN: Duration = Duration::from_millis(100);
 
-/// A down-time contains at least this many heartbeats, so that one lost message is no failure.
+/// The minimum number of heartbeats within the down-time, so that one lost message is not mistaken for a failure.
 pub const HEARTBEATS_IN_DOWN_TIME: u32 = 5;
 
-/// Bytes of a key or a value in [`ClusterSettings::set`]: each answer to a heartbeat carries all settings.
+/// The maximum length of a key or value in [`ClusterSettings::set`]. Every heartbeat response carries all settings, so
+/// they must stay small.
 const TEXT_BYTES_MAX: usize = 1024;
 
-/// Bytes. A smaller shard cannot be split any more.
+/// The minimum shard capacity in bytes. A smaller shard cannot be split any further.
 pub const SHARD_CAPACITY_MIN: u64 = 16;
-/// Bytes.
+/// The maximum shard capacity in bytes.
 pub const SHARD_CAPACITY_MAX: u64 = 1024 * 1024 * TB;
 
-/// The one setting that a flag gives, `--shard-capacity`, and not the file.
+/// Describes `shard-capacity`, the only cluster setting that comes from a flag (`--shard-capacity`) instead of the
+/// file.
 pub(super) const SHARD_CAPACITY_KEY: KeyInfo = KeyInfo {
     path: "shard-capacity",
     default: Fallback::Value(r#""64MB""#),
@@ -33,20 +36,20 @@ pub(super) const SHARD_CAPACITY_KEY: KeyInfo = KeyInfo {
     meaning: "a shard splits once its keys and values exceed this many bytes",
 };
 
-/// A setting as administrators see it.
+/// A cluster setting as it is displayed to administrators.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SettingInfo {
-    /// Its name.
+    /// The setting's name, without its section.
     pub key: &'static str,
-    /// Its value, as in a configuration file.
+    /// The current value, formatted as in a configuration file.
     pub value: String,
-    /// The valid values.
+    /// A description of the valid values.
     pub valid: String,
-    /// A sentence about it.
+    /// A one-sentence description of the setting.
     pub meaning: &'static str,
 }
 
-/// The field of a key.
+/// A mutable reference to one field of [`ClusterSettings`].
 enum Field<'a> {
     Count(&'a mut usize),
     Number(&'a mut u64),
@@ -68,7 +71,8 @@ impl Field<'_> {
         }
     }
 
-    /// Panics if the key's kind does not fit the field. No input can cause that, and a test sets every key.
+    /// Assigns `setting` to the field. Panics if the key's kind does not match the field's type. No input can cause
+    /// that, and a test sets every key.
     fn set(self, setting: Setting) {
         match (self, setting) {
             (Field::Count(count), Setting::Number(number)) => {
@@ -84,16 +88,16 @@ impl Field<'_> {
     }
 }
 
-/// The label that places replicas without the setting `location-labels`.
+/// The label by which replicas are spread when `location-labels` is not set.
 pub const ZONE_LABEL: &str = "zone";
 
-/// Whether a store with these labels has [`ZONE_LABEL`].
+/// Returns whether a store's `labels` include [`ZONE_LABEL`].
 pub fn has_zone(labels: &[(String, String)]) -> bool {
     labels.iter().any(|(name, _)| name == ZONE_LABEL)
 }
 
 impl ClusterSettings {
-    /// All settings with their keys, in the order of display.
+    /// Returns the key path and the field of each setting, in display order.
     fn fields(&mut self) -> [(&'static str, Field<'_>); 16] {
         [
             ("prophet.replication.max-replicas", Field::Count(&mut self.max_replicas)),
@@ -115,18 +119,18 @@ impl ClusterSettings {
         ]
     }
 
-    /// Every setting with its key and its value.
+    /// Returns the key and the current value of each setting.
     pub(super) fn values(&self) -> Vec<(&'static KeyInfo, Setting)> {
         let mut copy = self.clone();
         copy.fields().iter().map(|(path, field)| (key_at(path), field.get())).collect()
     }
 
-    /// The paths of all keys.
+    /// Returns the key path of each setting.
     pub(super) fn paths(&self) -> impl Iterator<Item = &'static str> {
         self.values().into_iter().map(|(key, _)| key.path)
     }
 
-    /// All settings as administrators see them.
+    /// Returns all settings as they are displayed to administrators.
     pub fn describe(&self) -> Vec<SettingInfo> {
         let describe = |(key, value): (&'static KeyInfo, Setting)| SettingInfo {
             key: key.name(),
@@ -137,8 +141,8 @@ impl ClusterSettings {
         self.values().into_iter().map(describe).collect()
     }
 
-    /// Changes one setting. `key` may come without its section, and `text` without quotes. An error says what would be
-    /// valid, and then nothing has changed.
+    /// Changes one setting. `key` may omit its section, and `text` may omit its quotes. On failure nothing changes, and
+    /// the error describes the valid values.
     pub fn set(&mut self, key: &str, text: &str) -> Result<(), String> {
         let bytes = key.len().max(text.len());
         if bytes > TEXT_BYTES_MAX {
@@ -155,8 +159,8 @@ impl ClusterSettings {
         Ok(())
     }
 
-    /// The value `text` of `key` as it is proposed. Each member of Prophet parses it on its own, so it must be in a
-    /// form that older builds read alike. A value that may mean two things is refused.
+    /// Normalizes the value `text` of `key` for a raft proposal. Each Prophet member parses the value independently, so
+    /// it must be in a form that all builds read identically. An ambiguous value is rejected.
     pub fn proposed_text(&self, key: &str, text: &str) -> Result<String, String> {
         let info = self.paths().map(key_at).find(|info| info.path == key || info.name() == key);
         let Some(kind @ (Kind::Duration(..) | Kind::Size(..))) = info.map(|info| info.kind) else {
@@ -166,23 +170,24 @@ impl ClusterSettings {
         kind.ambiguity(text).map_or(Ok(written), |why| Err(format!("{key} = {text}: {why}")))
     }
 
-    /// The heartbeat interval of a store whose file says `configured`. It is shorter if a down-time is short.
+    /// Returns a store's effective heartbeat interval: the `configured` one, reduced if the down-time is short.
     pub fn heartbeat(&self, configured: Duration) -> Duration {
         configured.min((self.down_time() / HEARTBEATS_IN_DOWN_TIME).max(HEARTBEAT_MIN))
     }
 
-    /// Whether a store with these labels is one that `prefer-leaders` names. Without that setting each one is.
+    /// Returns whether a store with these labels matches `prefer-leaders`. If that setting is empty, every store does.
     pub fn prefers(&self, labels: &[(String, String)]) -> bool {
         self.prefer_leaders.iter().all(|wanted| labels.contains(wanted))
     }
 
-    /// The labels by which replicas are kept apart: `location-labels`, or else `zone` if all stores in use have it.
+    /// Returns the labels across which replicas are spread: `location-labels`, or else `zone` if all stores in use have
+    /// it.
     pub fn placement_labels(&self, all_have_zone: bool) -> &[String] {
         static ZONE: std::sync::LazyLock<[String; 1]> = std::sync::LazyLock::new(|| [ZONE_LABEL.into()]);
         if self.location_labels.is_empty() && all_have_zone { &*ZONE } else { &self.location_labels }
     }
 
-    /// The silence after which a replica is replaced: the shorter one of the two down-times.
+    /// Returns how long a replica may be unreachable before it is replaced, which is the shorter of the two down-times.
     pub fn down_time(&self) -> Duration {
         self.max_peer_down_time.min(self.max_store_down_time)
     }
@@ -195,12 +200,13 @@ fn key_at(path: &str) -> &'static KeyInfo {
     }
 }
 
-/// Reads the text as TOML, or as a string without its quotes.
+/// Parses `text` as a TOML value, falling back to an unquoted string.
 fn read(kind: Kind, text: &str) -> Option<Setting> {
     let value = text.parse::<Value>().ok().and_then(|value| kind.read(&value));
     value.or_else(|| kind.read(&Value::String(text.to_owned())))
 }
 
+/// Returns the error message for a `key` that is not a cluster setting.
 fn unknown(key: &str, settings: &ClusterSettings) -> String {
     let of_a_node = super::KEYS.iter().find(|known| known.path == key || known.name() == key);
     if let Some(known) = of_a_node {

@@ -1,4 +1,4 @@
-//! The macro that makes the structs of the configuration, their reading and `KEYS` from one declaration for each key.
+//! The macro that generates the configuration structs, their parsing and `KEYS` from a single declaration of each key.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -7,12 +7,13 @@ use ipnet::IpNet;
 
 use super::kind::Setting;
 
-/// Declares structs whose fields are keys, as `field: Type = "path", Fallback, Kind;`. The doc text of a key is its
-/// meaning, which users read, and `KEYS` has the order of the declarations. These blocks may follow a struct:
+/// Declares structs whose fields are configuration keys, written as `field: Type = "path", Fallback, Kind;`. A key's
+/// doc comment becomes its description in the user's reference, and `KEYS` lists the keys in declaration order. These
+/// blocks may follow a struct:
 ///
-/// - `sections`: its fields that are such structs themselves;
-/// - `derived`: its other fields, which are empty until `build.rs` sets them;
-/// - `cluster`: the next keys of the list, each with its field of `ClusterSettings`.
+/// - `sections`: fields that are configuration structs themselves;
+/// - `derived`: other fields, which have their default until `build.rs` sets them;
+/// - `cluster`: further entries of `KEYS`, each with its field in `ClusterSettings`.
 macro_rules! configuration {
     ($(
         $(#[$about:meta])*
@@ -25,11 +26,11 @@ macro_rules! configuration {
             $($(#[doc = $c_meaning:literal])+ $($c_field:ident =)? $c_path:literal, $c_default:expr, $c_kind:expr;)*
         })?
     )*) => {
-        /// Every key, in the order of the reference; keys of one section stand together.
+        /// All configuration keys, in the order of the reference. The keys of one section are adjacent.
         pub const KEYS: &[KeyInfo] = {
             use {Fallback::*, Kind::*};
             const fn key(path: &'static str, default: Fallback, kind: Kind, doc: &'static str) -> KeyInfo {
-                // Each line of a doc text begins with a space.
+                // Each line of a doc comment begins with a space.
                 KeyInfo { path, default, kind, meaning: doc.trim_ascii_start() }
             }
             &[$(
@@ -67,17 +68,17 @@ macro_rules! configuration {
 }
 pub(super) use configuration;
 
-/// Gives the value of the key with a path, if it has one.
+/// A function that looks up the value of a key by its path.
 pub(super) type Values<'a> = &'a dyn Fn(&str) -> Option<Setting>;
 
-/// The field of a key. It is empty if the key has no value.
+/// Returns the value of the key at `path` as a field value, or the type's default if the key has no value.
 pub(super) fn field<T: FromSetting + Default>(values: Values, path: &str) -> T {
     values(path).map(T::from_setting).unwrap_or_default()
 }
 
-/// The type of a key's field.
+/// A field type that can be converted from the parsed value of a key.
 pub(super) trait FromSetting {
-    /// Panics if the key's kind does not fit the type. No file can cause that.
+    /// Converts a parsed value. Panics if the key's kind does not match the type, which no file can cause.
     fn from_setting(setting: Setting) -> Self;
 }
 

@@ -1,8 +1,8 @@
-//! The output of `matrixkv config default`: every key with its default and a sentence about it.
+//! Generates the output of `matrixkv config default`: every key with its default and a description.
 
 use super::keys::{Fallback, KEYS, KeyInfo};
 
-/// The keys without which no node runs, and their values here.
+/// The keys that a node needs in order to run, with the values that the generated file gives them.
 const REQUIRED: [(&str, &str); 2] = [("dir-data", r#""./matrixkv-data""#), ("prophet.prophet-node", "true")];
 
 const HEAD: &str = "\
@@ -10,7 +10,7 @@ const HEAD: &str = "\
 # file start a cluster of one node. A key behind a `#` is not set, because its default follows from something else.
 ";
 
-/// A complete configuration file with comments. It passes its own check without a warning.
+/// Returns a complete, commented configuration file, which passes validation without warnings.
 pub fn default_toml() -> String {
     let mut text = HEAD.to_owned();
     let mut section = "";
@@ -24,7 +24,7 @@ pub fn default_toml() -> String {
     text
 }
 
-/// How to get a configuration file.
+/// Returns a hint on how to create a configuration file, for error messages.
 pub(super) fn how_to_get_one(file: &str) -> String {
     format!(
         "`matrixkv config default > {file}` writes one that starts a single node. With --host, --peers and --data a \

@@ -1,11 +1,11 @@
-//! Guesses at what a file was meant to say, for errors and warnings.
+//! Hints about likely mistakes in a configuration file, for errors and warnings.
 
 use std::path::Path;
 
 use super::keys::KEYS;
 
-/// The key or section that an unknown `path` was likely meant to be: the same name in another spelling, order or
-/// section, or one with a typing error.
+/// Suggests the key or section that an unknown `path` was probably meant to be. Matches typos, and the same name in a
+/// different spelling, word order or section.
 pub(super) fn likely_meant(path: &str) -> Option<&'static str> {
     let path = path.trim().to_lowercase().replace(['_', ' '], "-");
     let name = last_part(&path);
@@ -22,7 +22,7 @@ fn last_part(path: &str) -> &str {
     path.rsplit('.').next().unwrap_or(path)
 }
 
-/// A sentence about a path whose start a shell would have expanded.
+/// Returns a warning message if `path` begins with a `~` or `$` that a shell would have expanded.
 pub(super) fn unexpanded(path: &Path) -> Option<String> {
     let path = path.to_str().filter(|path| path.starts_with(['~', '$']))?;
     let why = if Path::new(path).exists() { "since it exists there" } else { "since it cannot be expanded" };

@@ -5,62 +5,62 @@ use std::fmt;
 use super::{default_toml::how_to_get_one, doubts::likely_meant};
 use crate::text::{lookalike, printable};
 
-/// The reason why a configuration is refused. The node has opened nothing yet.
+/// The reason why a configuration was rejected. At this point the node has not opened any files or ports.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// The file does not exist.
     #[error("{file}: there is no such file. {}", how_to_get_one(file))]
     Missing {
-        /// The file.
+        /// The name of the configuration file.
         file: String,
     },
     /// The file cannot be read.
     #[error("{file}: cannot be read: {source}")]
     Unreadable {
-        /// The file.
+        /// The name of the configuration file.
         file: String,
-        /// The system's error.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
-    /// The text is not TOML.
+    /// The file is not valid TOML.
     #[error("{file}: is not TOML: {message}")]
     Syntax {
-        /// The file.
+        /// The name of the configuration file.
         file: String,
         /// The parser's message, with the position.
         message: String,
     },
-    /// The file has keys or sections that do not exist.
+    /// The file contains unknown keys or sections.
     #[error("{}", unknown_keys(file, keys))]
     UnknownKeys {
-        /// The file.
+        /// The name of the configuration file.
         file: String,
-        /// Each key with its section.
+        /// The unknown keys, each with its section.
         keys: Vec<String>,
     },
-    /// A variable sets no key, but seems to be meant for the section `[security]`.
+    /// An environment variable matches no key, but looks like a misspelled variable of the section `[security]`.
     #[error("the environment: {name}: unknown variable; did you mean {meant}?")]
     UnknownVariable {
-        /// Its name.
+        /// The name of the unknown variable.
         name: String,
-        /// The most similar variable of that section.
+        /// The most similar valid variable of the section `[security]`.
         meant: String,
     },
     /// The value is not valid for its key.
     #[error("{file}: {key} = {value}: expected {valid}")]
     Value {
-        /// The file.
+        /// The file, environment variable or flag that set the value.
         file: String,
-        /// The key with its section, as `raft.tick-interval`.
+        /// The key with its section, such as `raft.tick-interval`.
         key: String,
-        /// The value, as TOML.
+        /// The invalid value, as TOML.
         value: String,
-        /// The valid values.
+        /// A description of the valid values.
         valid: String,
     },
 }
 
-/// A line for each key, with the known key that was probably meant.
+/// Formats one error line for each unknown key, with a suggestion if a known key is similar.
 fn unknown_keys(file: &str, keys: &[String]) -> String {
     let line = |key: &String| {
         let hint = match likely_meant(key) {
@@ -72,34 +72,34 @@ fn unknown_keys(file: &str, keys: &[String]) -> String {
     Vec::from_iter(keys.iter().map(line)).join("\n")
 }
 
-/// Something in a file without effect, or with one that may not be meant. The node starts.
+/// A setting that has no effect, or whose effect may be unintended. The node still starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Warning {
     /// The key has no effect because of another one.
     Ignored {
-        /// The file.
+        /// The file, environment variable or flag that set the key.
         file: String,
         /// The key with its section.
         key: String,
-        /// The reason.
+        /// Why the key is ignored.
         why: String,
     },
-    /// The value may mean two things.
+    /// The value is ambiguous, and may not mean what the user intended.
     Ambiguous {
-        /// The file.
+        /// The file, environment variable or flag that set the key.
         file: String,
         /// The key with its section.
         key: String,
-        /// The meaning that counts, and how to write each one.
+        /// Explains which interpretation applies, and how to write each one explicitly.
         why: String,
     },
-    /// A variable or a flag gives the node another data folder or identity than it would have without.
+    /// An environment variable or a flag changes the node's data directory or identity.
     Overridden {
-        /// The file.
+        /// The name of the configuration file.
         file: String,
         /// The key with its section.
         key: String,
-        /// Both values, and the source of the one that counts.
+        /// Explains both values, and the source of the one that applies.
         why: String,
     },
 }
@@ -109,14 +109,14 @@ impl Warning {
         Warning::Ambiguous { file: file.to_owned(), key: key.to_owned(), why }
     }
 
-    /// Whether the file likely says something else than was meant, so that `config check` fails.
+    /// Returns whether the warning indicates a likely mistake, in which case `config check` fails.
     pub fn is_mistake(&self) -> bool {
         matches!(self, Self::Ambiguous { .. })
     }
 }
 
 impl ConfigError {
-    /// This error with the mistakes among `warnings`, since a misspelt variable may be its cause.
+    /// Appends the `warnings` that are likely mistakes to this error, since a misspelled variable may have caused it.
     pub(super) fn with_mistakes(mut self, warnings: &[Warning]) -> ConfigError {
         if let Self::Value { valid, .. } = &mut self {
             valid.extend(warnings.iter().filter(|warning| warning.is_mistake()).map(|warning| format!("\n{warning}")));
@@ -125,7 +125,7 @@ impl ConfigError {
     }
 }
 
-/// A setting in this node's file that differs from the cluster's, which counts.
+/// A cluster setting whose value in this node's file is ignored, because the cluster has a different one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Overruled {
     /// The setting's name.
@@ -160,7 +160,7 @@ impl fmt::Display for Warning {
     }
 }
 
-/// The message of an `error` in the TOML `text`, with a [`lookalike`] of its line.
+/// Formats a parse `error` in the TOML `text`, adding a hint if the offending line contains a [`lookalike`] character.
 pub fn toml_error(text: &str, error: &toml::de::Error) -> String {
     let before = error.span().and_then(|span| text.get(..span.start));
     let line = before.and_then(|before| text[before.rfind('\n').map_or(0, |end| end + 1)..].lines().next());

@@ -1,5 +1,5 @@
-//! The keys that follow from `host` and `peers`: addresses on the tutorial's ports, and the node's role. A key that is
-//! given stays as it is.
+//! Derives keys from `host` and `peers`: the addresses, on the ports that the tutorial uses, and the node's role. A key
+//! that is set explicitly is never changed.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use super::{
     units::{bare_address, is_loopback, split_address},
 };
 
-/// The host of a single node.
+/// The default host of a standalone node.
 const LOOPBACK: &str = "127.0.0.1";
 
 const HTTP_PORT: u16 = 8080;
@@ -17,7 +17,7 @@ const CLIENT_URL_PORT: u16 = 8084;
 const PEER_URL_PORT: u16 = 8085;
 const REDIS_PORT: u16 = 6379;
 
-/// The ports between nodes: the key that binds one, the key that advertises it, its number, and its scheme.
+/// The ports for traffic between nodes, each as bind key, advertise key, port number and URL scheme.
 const PORTS: [(&str, &str, u16, &str); 5] = [
     ("addr-raft", "addr-advertise-raft", 8081, ""),
     ("addr-client", "addr-advertise-client", 8082, ""),
@@ -26,37 +26,40 @@ const PORTS: [(&str, &str, u16, &str); 5] = [
     ("prophet.embed-etcd.peer-urls", "prophet.embed-etcd.advertise-peer-urls", PEER_URL_PORT, "http://"),
 ];
 
-/// The volume of the image.
+/// The default data directory in the container image, which is on the image's volume.
 pub const IMAGE_DATA: &str = "/data/matrixkv";
-/// For IPv6 and IPv4.
+/// The wildcard host, which binds all IPv6 and IPv4 interfaces.
 pub(super) const ALL_INTERFACES: &str = "[::]";
 
-/// The circumstances of a start.
+/// The circumstances of a node's start that affect which defaults are derived.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Start {
     pub lacks_file: bool,
-    /// Whether its file has keys, and no warning. An empty file or a misspelled role must found no cluster.
+    /// Whether the configuration file sets some key and caused no warning. An empty file or a misspelled role must not
+    /// bootstrap a cluster.
     pub has_sound_file: bool,
     pub is_in_image: bool,
 }
 
-/// The name of this machine.
+/// Returns this machine's hostname.
 pub(super) fn of_machine() -> String {
     rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
-/// Whether a source says what the node is, without `peers`.
+/// Returns whether the node's role, Prophet member or plain store, is set directly instead of through `peers`.
 pub(super) fn has_role(settings: &Settings) -> bool {
     settings.is_given("prophet.prophet-node") || settings.is_given("prophet.external-etcd")
 }
 
-/// Whether a source has a key that only a node among others needs. Without a role it must not found a cluster.
+/// Returns whether a key is set that only makes sense in a cluster of several nodes. Such a node must not bootstrap a
+/// cluster unless its role says so.
 fn expects_others(settings: &Settings) -> bool {
     let mut keys = PORTS.iter().flat_map(|(bound, advertised, ..)| [*bound, *advertised]);
     has_role(settings) || settings.is_given("prophet.embed-etcd.join") || keys.any(|key| settings.is_given(key))
 }
 
-/// Completes `settings`. A file that has addresses or a role, and neither `host` nor `peers`, stays as it is.
+/// Adds the keys that derive from `host` and `peers` to `settings`. A file that sets addresses or a role, but neither
+/// `host` nor `peers`, is left unchanged.
 pub(super) fn imply(settings: &mut Settings, mut start: Start) {
     let has_hosts = settings.is_given("host") || settings.is_given("peers");
     let has_only_defaults = start.lacks_file && !expects_others(settings);
@@ -74,7 +77,7 @@ pub(super) fn imply(settings: &mut Settings, mut start: Start) {
     let is_local = is_loopback(&format!("{host}:1"));
     let (for_nodes, for_clients) = match settings.is_given("bind") {
         true => (settings.text("bind"), settings.text("bind")),
-        // A published port leads to the container's own address, which `host` need not name.
+        // Published ports are forwarded to the container's own address, which may differ from `host`.
         false if start.is_in_image && !is_local => (ALL_INTERFACES.into(), ALL_INTERFACES.into()),
         false if start.is_in_image && !is_chosen => (host.clone(), ALL_INTERFACES.into()),
         false => (host.clone(), host.clone()),
@@ -89,14 +92,14 @@ pub(super) fn imply(settings: &mut Settings, mut start: Start) {
     settings.http_address = Some(format!("{for_clients}:{HTTP_PORT}"));
     imply_role(settings, &host, &peers);
 
-    // No other machine can have been in a cluster with such a node, so it would listen for a call in vain.
+    // A loopback-only node cannot have shared a cluster with other machines, so skip the wait for an existing cluster.
     let is_alone = has_only_defaults && peers.is_empty() && host == LOOPBACK && for_nodes == LOOPBACK;
     if is_alone && settings.text("prophet.embed-etcd.initial-cluster-state") != "existing" {
         settings.imply("prophet.founding-wait", Setting::Duration(Duration::ZERO), Origin::Implied("a single node"));
     }
 }
 
-/// Writes equal hosts alike, so that every node sorts the list of peers into one order.
+/// Normalizes the spelling of hosts, so that every node sorts the list of peers into the same order.
 pub(super) fn normalize(settings: &mut Settings) {
     let plain = |host: &str| match host.parse::<std::net::Ipv6Addr>() {
         Ok(address) => format!("[{address}]"),
@@ -116,7 +119,7 @@ pub(super) fn normalize(settings: &mut Settings) {
     }
 }
 
-/// Gives `host` and `prophet.name` their values, and returns the host.
+/// Fills in `host` and `prophet.name` if they are not set, and returns the host.
 fn find_host(settings: &mut Settings, peers: &[String]) -> String {
     if !settings.is_given("host") && peers.is_empty() {
         settings.set("host", Setting::Text(LOOPBACK.into()), Origin::Implied("a start without peers"));

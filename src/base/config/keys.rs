@@ -1,4 +1,4 @@
-//! The configuration with one declaration for each key. The code, the reference and the default file use it.
+//! Declares every configuration key once. The structs, the user's reference and the default file derive from this.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -15,52 +15,52 @@ const SECOND: u64 = 1000;
 const MINUTE: u64 = 60 * SECOND;
 const HOUR: u64 = 60 * MINUTE;
 const DAY: u64 = 24 * HOUR;
-/// The highest limit of any queue or list.
+/// The upper bound for any key that limits the length of a queue or list.
 const MANY: u64 = 16_777_216;
-/// The shard capacity of a cluster that was founded without `--shard-capacity`.
+/// The shard capacity in bytes of a cluster that was bootstrapped without `--shard-capacity`.
 const SHARD_CAPACITY: u64 = 64 << 20;
 
-/// A key.
+/// Describes a configuration key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyInfo {
-    /// The key with its section, as `raft.tick-interval`.
+    /// The key with its section, such as `raft.tick-interval`.
     pub path: &'static str,
-    /// The default.
+    /// The value that applies if the key is not set.
     pub default: Fallback,
-    /// The valid values.
+    /// The type and the valid range of the key's value.
     pub kind: Kind,
-    /// A sentence about it.
+    /// A one-sentence description of the key, for the user's reference.
     pub meaning: &'static str,
 }
 
-/// The value if the file does not have the key.
+/// The default of a configuration key, which applies if the key is not set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fallback {
-    /// This value, as TOML.
+    /// A fixed value, written as TOML.
     Value(&'static str),
     /// The value of another key.
     SameAs(&'static str),
-    /// A value that is found at the start, described in words.
+    /// A value that is determined at startup. The string describes it for the user's reference.
     Found(&'static str),
 }
 
 impl KeyInfo {
-    /// The section, `""` for keys above all sections.
+    /// Returns the key's section, or `""` for a top-level key.
     pub fn section(&self) -> &'static str {
         self.path.rsplit_once('.').map_or("", |(section, _)| section)
     }
 
-    /// The key without its section.
+    /// Returns the key's name without its section.
     pub fn name(&self) -> &'static str {
         self.path.rsplit_once('.').map_or(self.path, |(_, name)| name)
     }
 
-    /// The environment variable that sets it, as `MATRIXKV_RAFT_TICK_INTERVAL`.
+    /// Returns the environment variable that sets the key, such as `MATRIXKV_RAFT_TICK_INTERVAL`.
     pub fn variable(&self) -> String {
         format!("MATRIXKV_{}", self.path.to_ascii_uppercase().replace(['.', '-'], "_"))
     }
 
-    /// The key of this path, if there is one.
+    /// Looks up a key by its path.
     pub(super) fn find(path: &str) -> Option<&'static Self> {
         KEYS.iter().find(|key| key.path == path)
     }
@@ -82,7 +82,7 @@ configuration! {
         /// the name or IP address at which others reach this node; it gives the defaults of all addresses and of
         /// prophet.name
         host: Option<String> = "host", Found("none, or with peers the machine's name"), Name;
-        // In lower case, ascending.
+        // The hosts in `peers` are normalized to lower case, and sorted.
         /// the hosts of Prophet's members, the same list on every node; any other host is a store only
         peers: Vec<String> = "peers", Value("[]"), Names;
         /// the interface on which a node with host listens
@@ -151,21 +151,21 @@ configuration! {
         prophet: ProphetConfig;
         /// Section `[limits]`.
         limits: Limits;
-        /// The settings with which this node would found a cluster. In an existing cluster those of Prophet's group
-        /// count.
+        /// The cluster settings with which this node would bootstrap a cluster. In an existing cluster, the settings
+        /// stored in Prophet apply instead.
         cluster: ClusterSettings;
     }
     derived {
-        /// The default of `--addr` that follows from `host`.
+        /// The default of `--addr`, derived from `host`.
         http_address: Option<String>;
-        /// The reason why `dir_data` will not last, if the start has found one. No key sets it.
+        /// The reason why `dir_data` is not on persistent storage, if that was detected at startup. No key sets this.
         volatile_data: Option<&'static str>;
-        /// A likely mistake in the addresses, which only the machine's names show. No key sets this.
+        /// A likely mistake in the node's addresses, detected at startup from the machine's names. No key sets this.
         address_doubt: Option<String>;
-        /// Whether a source gives the node its role instead of `peers`, and other machines can join it. With a new data
-        /// directory it then serves no key until the cluster is replicated.
+        /// Whether the node's role is set directly instead of through `peers`, and other machines can join it. With a
+        /// new data directory, such a node serves no keys until the cluster is replicated.
         waits_for_replicas: bool;
-        /// The keys of `cluster` that this node's file or flags set to another value than the default.
+        /// The keys of `cluster` that this node's file, variables or flags set explicitly.
         cluster_keys: BTreeSet<&'static str>;
     }
 
@@ -196,9 +196,9 @@ configuration! {
         insecure: bool = "security.insecure", Value("false"), Flag;
     }
     derived {
-        /// Whether a source has set `client-cert-auth`, so that the secret does not decide it.
+        /// Whether `client-cert-auth` is set explicitly, in which case the secret does not change it.
         is_client_cert_auth_given: bool;
-        /// SHA-256 of the token in the secret. See [`SecurityConfig::set_first_admin`].
+        /// The SHA-256 hash of the token in the secret. See [`SecurityConfig::set_first_admin`].
         first_admin: Option<[u8; 32]>;
     }
 
@@ -282,9 +282,10 @@ configuration! {
         embed_etcd: EmbedEtcdConfig;
     }
     derived {
-        /// False for the name of a machine, which a new container changes. The data folder is not tied to such a name.
+        /// False if `name` is merely the machine's hostname, which changes with each new container. The data directory
+        /// is not tied to such a name.
         is_name_chosen: bool;
-        /// `[prophet.replication] initial-split-keys`.
+        /// The keys at which the first shard is split, from `[prophet.replication] initial-split-keys`.
         initial_split_keys: Vec<String>;
     }
     cluster {
@@ -317,7 +318,7 @@ configuration! {
         high_space_ratio = "prophet.schedule.high-space-ratio", Value("0.7"), Ratio;
     }
 
-    /// Section `[prophet.embed-etcd]`; no etcd is embedded, the metadata group is Prophet's own.
+    /// Section `[prophet.embed-etcd]`. Despite the name no etcd is embedded: Prophet runs its own metadata group.
     struct EmbedEtcdConfig {
         /// empty on the first Prophet node; on a later one, peer URLs of existing members
         join: Vec<String> = "prophet.embed-etcd.join", Value(r#""""#), UrlsWithCommas;
@@ -340,12 +341,12 @@ configuration! {
         max_replicas = "prophet.replication.max-replicas", Value("3"), Count(1, 9);
         /// labels by which replicas are kept apart; without any, the label zone is used if all stores have it
         location_labels = "prophet.replication.location-labels", Value("[]"), Names;
-        // `ProphetConfig` has the field.
+        // The next key is not a cluster setting. Its field is in `ProphetConfig`.
         /// the first shard is created cut at these keys; none longer than limits.key-bytes-max
         "prophet.replication.initial-split-keys", Value("[]"), AscendingKeys;
     }
 
-    /// Section `[limits]`. Over each limit a client gets an error, instead of the node growing.
+    /// Section `[limits]`. When a limit is exceeded, clients get an error instead of the node growing without bound.
     struct Limits {
         /// how long a request may take until it is answered 503 or 504
         request_deadline: Duration = "limits.request-deadline", Value(r#""5s""#), Duration(10, HOUR);
@@ -424,49 +425,49 @@ configuration! {
         disk_reserve: u64 = "limits.disk-reserve", Value(r#""512MB""#), Size(0, 1024 * TB);
     }
     derived {
-        /// Whether the file lacks `cut-pause-max`, so that a slow cluster may take longer.
+        /// Whether `cut-pause-max` is unset, in which case a slow cluster may pause writes for longer.
         cut_pause_grows: bool;
     }
 }
 
-/// The settings of a cluster.
+/// The settings that apply to the whole cluster. Prophet stores them.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ClusterSettings {
-    /// Replicas of each shard.
+    /// The target number of replicas for each shard.
     pub max_replicas: usize,
-    /// Labels by which replicas are placed apart. The first one counts most.
+    /// The labels across which replicas are spread, the most significant one first.
     pub location_labels: Vec<String>,
-    /// A replica that was silent for longer is replaced.
+    /// How long a replica may be unreachable before it is replaced.
     pub max_peer_down_time: Duration,
-    /// A store that was silent for longer is Down.
+    /// How long a store may send no heartbeat before it is marked as `Down`.
     pub max_store_down_time: Duration,
-    /// Transfers of leaderships at once, for balance.
+    /// The maximum number of concurrent leader transfers for balancing.
     pub leader_limit: u64,
-    /// Moves of replicas at once, for balance.
+    /// The maximum number of concurrent replica moves for balancing.
     pub shard_limit: u64,
-    /// Repairs at once.
+    /// The maximum number of concurrent replica repairs.
     pub repair_limit: u64,
-    /// Snapshots to one store at once.
+    /// The maximum number of concurrent raft snapshots to one store.
     pub max_snapshots: u64,
-    /// Lagging replicas on one store.
+    /// The number of lagging replicas on a store above which it gets no new replicas.
     pub max_pending_peers: u64,
-    /// A store fuller than this takes no replica. 0 to 1.
+    /// The disk usage, from 0 to 1, above which a store gets no new replicas.
     pub low_space_ratio: f64,
-    /// A fuller store takes a replica only if no other one does. 0 to 1.
+    /// The disk usage, from 0 to 1, above which a store only gets a new replica if no other store can take it.
     pub high_space_ratio: f64,
-    /// A shard with more bytes of keys and values is split.
+    /// The size of a shard's keys and values, in bytes, above which the shard is split.
     pub shard_capacity: u64,
-    /// A small shard that has not changed for so long is merged; zero is never.
+    /// How long a small shard must be unchanged before it is merged. Zero disables merges.
     pub merge_after: Duration,
-    /// Requests a second over which a shard is split by load; zero is never.
+    /// The requests per second above which a shard is split by load. Zero disables load-based splits.
     pub split_load: u64,
-    /// The names of the nodes that lead only where no other one can.
+    /// The names of the nodes that only lead a shard if no other node can.
     pub avoid_leaders: Vec<String>,
-    /// Leaders go to the stores with all these labels.
+    /// Leaders are preferably placed on stores that have all of these labels.
     pub prefer_leaders: Vec<(String, String)>,
-    /// The generation to which a restore from a backup has raised all shards; zero without one. A generation is the
-    /// high bits of a key's version. No administrator sets this. It travels with the settings so that it survives the
-    /// loss of Prophet's majority.
+    /// The generation to which a restore from a backup has raised all shards, or zero if there was no restore. The
+    /// generation forms the high bits of a key's version. Administrators do not set this field: it is distributed with
+    /// the settings so that it survives the loss of Prophet's quorum.
     pub first_generation: u64,
 }
 
@@ -492,38 +493,39 @@ crate::tagged_fields!(ClusterSettings {
     2 => first_generation,
 });
 
-/// `merge_after` in a cluster or an encoding without that setting. It never changes, whatever a file's default is.
+/// The value of `merge_after` in a cluster or an encoding that lacks the setting. It must never change, even if the
+/// default for configuration files does.
 pub const MERGE_AFTER_IF_MISSING: Duration = Duration::from_secs(3600);
-/// `split_load` in a cluster or an encoding without that setting. It never changes either.
+/// The value of `split_load` in a cluster or an encoding that lacks the setting. It must never change.
 pub const SPLIT_LOAD_IF_MISSING: u64 = 3000;
 
 impl Config {
-    /// `host:port` at which other members of Prophet reach this one.
+    /// Returns the `host:port` at which other Prophet members reach this one.
     pub fn peer_address(&self) -> String {
         bare_address(&self.prophet.embed_etcd.advertise_peer_urls).to_owned()
     }
 
-    /// `host:port` at which this member of Prophet listens for others.
+    /// Returns the `host:port` on which this Prophet member listens for other members.
     pub fn peer_bind_address(&self) -> String {
         bare_address(&self.prophet.embed_etcd.peer_urls).to_owned()
     }
 
-    /// `host:port` of the client URL, as others reach it.
+    /// Returns the `host:port` at which other nodes reach this Prophet member's client URL.
     pub fn client_url_address(&self) -> String {
         bare_address(&self.prophet.embed_etcd.advertise_client_urls).to_owned()
     }
 
-    /// `host:port` at which the client URL is served.
+    /// Returns the `host:port` on which this Prophet member serves its client URL.
     pub fn client_url_bind_address(&self) -> String {
         bare_address(&self.prophet.embed_etcd.client_urls).to_owned()
     }
 
-    /// `host:port` of the members that this one joins; empty on the first.
+    /// Returns the `host:port` of each Prophet member that this one joins. The list is empty on the first member.
     pub fn join_addresses(&self) -> Vec<String> {
         self.prophet.embed_etcd.join.iter().map(|url| bare_address(url).to_owned()).collect()
     }
 
-    /// `host:port` of the members' client URLs, for a node that is no member.
+    /// Returns the `host:port` of each Prophet member's client URL, for a node that is not a member itself.
     pub fn external_addresses(&self) -> Vec<String> {
         self.prophet.external_etcd.iter().map(|url| bare_address(url).to_owned()).collect()
     }

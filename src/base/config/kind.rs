@@ -1,5 +1,5 @@
-//! Kinds of values. A kind reads a value, refuses a bad one, and describes the valid ones for errors and for the
-//! reference.
+//! The types of configuration values. Each [`Kind`] parses and validates a value, and describes the valid values for
+//! errors and for the reference.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -13,49 +13,49 @@ use super::units::{
     MONTH_OR_MINUTE, format_duration, format_size, has_capital_m, host_port, parse_duration, parse_size, split_address,
 };
 
-/// Bytes. Names are in every list of members and in log lines.
+/// The maximum length of a name. Names appear in every member list and in log lines.
 const NAME_BYTES_MAX: usize = 128;
 
-/// The kind of a key's value.
+/// The type of a configuration key's value, with its valid range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// `host:port`.
+    /// An address of the form `host:port`.
     Address,
-    /// `http://host:port`.
+    /// A URL of the form `http://host:port`.
     Url,
     /// A list of URLs.
     Urls,
-    /// Several URLs in one string, with commas.
+    /// A single string of comma-separated URLs.
     UrlsWithCommas,
-    /// A folder.
+    /// The path of a directory.
     Directory,
-    /// A file.
+    /// The path of a file.
     File,
-    /// A short word.
+    /// A short, non-empty string without control characters.
     Name,
-    /// A list of different names.
+    /// A list of distinct names.
     Names,
     /// A list of IP networks or addresses.
     Networks,
-    /// A list of pairs of names.
+    /// A list of name-value pairs with distinct names.
     Labels,
-    /// Keys in ascending order.
+    /// A list of non-empty keys in strictly ascending order.
     AscendingKeys,
-    /// One of these words.
+    /// One of the given strings.
     OneOf(&'static [&'static str]),
-    /// True or false.
+    /// A boolean.
     Flag,
-    /// A duration between two numbers of milliseconds.
+    /// A duration between a minimum and a maximum, both in milliseconds.
     Duration(u64, u64),
-    /// A number of bytes between two.
+    /// A size between a minimum and a maximum, both in bytes.
     Size(u64, u64),
-    /// A number between two.
+    /// An integer between a minimum and a maximum.
     Count(u64, u64),
-    /// A number from 0 to 1.
+    /// A number above 0 and at most 1.
     Ratio,
 }
 
-/// A value that was read.
+/// The parsed and validated value of a configuration key.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Setting {
     Text(String),
@@ -69,7 +69,7 @@ pub(super) enum Setting {
 }
 
 impl Kind {
-    /// Reads a value; `None` if it is not valid.
+    /// Parses a TOML value as this kind. Returns `None` if the value is invalid.
     pub(super) fn read(self, value: &Value) -> Option<Setting> {
         match self {
             Self::Address => text(value).filter(|it| split_address(it).is_some()).map(Setting::Text),
@@ -93,22 +93,23 @@ impl Kind {
         }
     }
 
-    /// Reads the text of a variable or a flag: TOML, or a string without quotes, or a list with commas.
+    /// Parses the text of an environment variable or a flag, which may be TOML, an unquoted string or a comma-separated
+    /// list.
     pub(super) fn read_text(self, text: &str) -> Option<Setting> {
         if let Some(setting) = text.parse::<Value>().ok().and_then(|value| self.read(&value)) {
             return Some(setting);
         }
-        // A file of variables may keep the quotes of a shell.
+        // An env file may leave shell quotes around the value.
         let unquoted = |quote| text.strip_prefix(quote)?.strip_suffix(quote);
         let text = unquoted('"').or_else(|| unquoted('\'')).unwrap_or(text);
         let items = text.split(',').map(str::trim).filter(|item| !item.is_empty());
         let value = match self {
-            // Its brackets and quotes would become parts of the names.
+            // Reject a malformed TOML list, whose brackets and quotes would become part of the names.
             Self::Names | Self::Labels | Self::AscendingKeys if text.contains('"') => return None,
             Self::Urls | Self::Names | Self::Networks | Self::AscendingKeys => items.collect::<Vec<_>>().into(),
             Self::Labels => {
                 let pairs = items.map(|item| item.split_once('=').map(|(name, value)| vec![name.trim(), value.trim()]));
-                // Kubernetes leaves the value empty where a machine has no zone.
+                // Kubernetes leaves a label's value empty if the machine has no zone.
                 let pairs = pairs.collect::<Option<Vec<_>>>()?.into_iter().filter(|pair| !pair[1].is_empty());
                 pairs.collect::<Vec<_>>().into()
             }
@@ -118,7 +119,7 @@ impl Kind {
         self.read(&value)
     }
 
-    /// The valid texts for [`Self::read_text`].
+    /// Describes the input that [`Self::read_text`] accepts, for error messages.
     pub(super) fn describe_text(self) -> String {
         match self {
             Self::Labels => "NAME=VALUE, several with commas, each name once".into(),
@@ -130,12 +131,12 @@ impl Kind {
         }
     }
 
-    /// The reason why `text` may mean two things as a value of this kind.
+    /// Returns an explanation if `text` is ambiguous as a value of this kind.
     pub(super) fn ambiguity(self, text: &str) -> Option<&'static str> {
         (matches!(self, Self::Duration(..)) && has_capital_m(text)).then_some(MONTH_OR_MINUTE)
     }
 
-    /// Writes a value as in a file.
+    /// Formats a value as it would be written in a configuration file.
     pub(super) fn write(self, setting: &Setting) -> String {
         match setting {
             Setting::Text(text) => Value::from(text.as_str()).to_string(),
@@ -189,7 +190,7 @@ fn texts(value: &Value) -> Option<Vec<String>> {
     value.as_array()?.iter().map(text).collect()
 }
 
-/// The URL without a slash at its end, so that equal URLs compare equal.
+/// Validates and normalizes a URL, dropping any trailing slash so that equal URLs compare equal.
 fn url(text: &str) -> Option<String> {
     host_port(text).ok().map(|address| format!("http://{address}"))
 }
@@ -201,7 +202,7 @@ fn urls_with_commas(text: &str) -> Option<Vec<String>> {
     text.split(',').map(|part| url(part.trim())).collect()
 }
 
-/// An address stands for the network that has only this address.
+/// Parses an IP network. A plain address denotes the network that contains only that address.
 fn network(text: &str) -> Option<IpNet> {
     text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from)).ok()
 }

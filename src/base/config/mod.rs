@@ -1,15 +1,16 @@
 //! The configuration of a node.
 //!
-//! A file is read in three steps: [`settings`] parses the TOML by the list in [`keys`], [`build`] makes a [`Config`] of
-//! it with the defaults, and [`check`] compares keys that must fit together. The node opens nothing before all three
-//! have passed.
+//! A file is read in three steps: [`settings`] parses the TOML according to the list in [`keys`], [`build`] turns the
+//! result into a [`Config`] with defaults, and [`check`] validates the constraints between keys. The node opens nothing
+//! until all three steps have succeeded.
 //!
-//! - [`Sources`] adds variables and flags to the file, or stands in for it.
-//! - [`KEYS`] is the only place with defaults and ranges. Tests compare `tests/snapshots/configuration.md` and
+//! - [`Sources`] combines the file with environment variables and flags, which can also replace the file entirely.
+//! - [`KEYS`] is the only place that defines defaults and ranges. Tests compare `tests/snapshots/configuration.md` and
 //!   [`default_toml()`] with it.
-//! - [`ClusterSettings`] belong to the cluster. A node's file only has the values with which it would found one.
-//! - Old words of existing files (container, resource, etcd) are known to this module alone.
-//! - An unknown key or a bad value is a [`ConfigError`]. A key without effect is a [`Warning`].
+//! - [`ClusterSettings`] apply to the whole cluster. A node's file only provides the values with which the node would
+//!   bootstrap one.
+//! - The legacy terms in key names (container, resource, etcd) are confined to this module.
+//! - An unknown key or an invalid value is a [`ConfigError`]. A key without effect is a [`Warning`].
 
 mod build;
 mod check;
@@ -47,14 +48,14 @@ use crate::text;
 use settings::{Origin, Settings};
 
 impl Config {
-    /// Parses a configuration. `file_name` is for errors and warnings.
+    /// Parses a configuration. `file_name` is used in errors and warnings.
     pub fn parse(text: &str, file_name: &str) -> Result<(Self, Vec<Warning>), ConfigError> {
         let (mut settings, warnings) = Settings::read(text, file_name)?;
         host::imply(&mut settings, host::Start::default());
         Self::of(&settings, warnings, file_name)
     }
 
-    /// Reads a configuration from a file, or from standard input where `path` is `-`.
+    /// Reads a configuration from a file, or from standard input if `path` is `-`.
     pub fn load(path: &Path) -> Result<(Self, Vec<Warning>), ConfigError> {
         let file = path.display().to_string();
         let (mut config, mut warnings) = Self::parse(&read_file(path)?, &file)?;
@@ -62,7 +63,7 @@ impl Config {
         Ok((config, warnings))
     }
 
-    /// Builds and checks the configuration. An error names the source of the wrong value.
+    /// Builds and validates the configuration. An error reports the file, variable or flag that set the invalid value.
     fn of(settings: &Settings, mut warnings: Vec<Warning>, file: &str) -> Result<(Self, Vec<Warning>), ConfigError> {
         let config = build::build(settings);
         if let Err(mut error) = config.validate(file) {
@@ -77,7 +78,7 @@ impl Config {
         Ok((config, warnings))
     }
 
-    /// Puts the home folder in place of `~`, and warns about paths that only look as if they were expanded.
+    /// Expands a leading `~` in all paths, and warns about paths that still begin with an unexpanded `~` or `$`.
     fn expand_paths(&mut self, file: &str) -> Vec<Warning> {
         let SecurityConfig { secret_path, ca_path, cert_path, key_path, .. } = &mut self.security;
         let keys = ["dir-data", "security.secret-path", "security.ca-path", "security.cert-path", "security.key-path"];
@@ -101,8 +102,8 @@ fn read_file(path: &Path) -> Result<String, ConfigError> {
 }
 
 impl Default for Config {
-    /// All defaults. This does not pass [`Config::validate`]: a node must be a member of Prophet or know where Prophet
-    /// is, and there is no default for that.
+    /// Returns a configuration with all defaults. It does not pass [`Config::validate`]: a node must either be a
+    /// Prophet member or know Prophet's address, and neither has a default.
     fn default() -> Self {
         build::build(&Settings::default())
     }

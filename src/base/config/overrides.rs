@@ -1,5 +1,5 @@
-//! Warnings for variables and flags that turn the node of a file into another node. They still override the file, but
-//! builds before 0.1.3 ignored the variables, so an environment may have one for another purpose.
+//! Warnings about environment variables and flags that change a node's identity or data directory. They still override
+//! the file, but builds before 0.1.3 ignored the variables, so an environment may define one for another purpose.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,7 +16,7 @@ use super::{
 };
 use crate::text::expand_home;
 
-/// The keys by which a cluster knows a node, and a node finds its cluster.
+/// The keys that identify a node to its cluster, and those by which the node finds its cluster.
 const IDENTITY: [&str; 17] = [
     "host",
     "peers",
@@ -37,7 +37,8 @@ const IDENTITY: [&str; 17] = [
     "prophet.embed-etcd.advertise-peer-urls",
 ];
 
-/// Names each folder with data that the node would use without its variable or flag for `dir-data`.
+/// Warns about each directory with existing data that the node would have used if no variable or flag had overridden
+/// `dir-data`.
 pub(super) fn hidden_folders(
     file: &str,
     of_file: &Settings,
@@ -76,10 +77,11 @@ pub(super) fn hidden_folders(
     warnings
 }
 
-/// Names each key of the node's identity that a variable or a flag changes.
+/// Warns about each key of the node's identity that an environment variable or a flag changes.
 pub(super) fn changed_identity(file: &str, mut of_file: Settings, settings: &Settings) -> Vec<Warning> {
     host::normalize(&mut of_file);
-    // Such a file describes a whole node, whose name, addresses and peers would then follow from `host` and `peers`.
+    // A file with a role but no `host` or `peers` fully describes a node. Setting either key would change the name,
+    // addresses and peers that the file leaves at their defaults.
     let is_complete = host::has_role(&of_file) && !of_file.is_given("host") && !of_file.is_given("peers");
     let mut warnings = Vec::new();
     for key in IDENTITY {
@@ -98,7 +100,7 @@ pub(super) fn changed_identity(file: &str, mut of_file: Settings, settings: &Set
     warnings
 }
 
-/// The variable or the flag that has set `key`.
+/// Returns the name of the environment variable or flag that set `key`, if any.
 fn overriding_source<'a>(file: &str, settings: &'a Settings, key: &str) -> Option<&'a str> {
     match settings.origin(key)? {
         Origin::Given(source) if source != file => Some(source),
@@ -110,7 +112,7 @@ fn is_same(one: &Path, other: &Path) -> bool {
     one == other || one.canonicalize().is_ok_and(|one| other.canonicalize().is_ok_and(|other| one == other))
 }
 
-/// Whether the folder has a data file of a store or of Prophet, also one that was set aside.
+/// Returns whether the directory contains a data file of a store or of Prophet, including a quarantined one.
 pub fn has_data(folder: &Path) -> io::Result<bool> {
     Ok(folder.read_dir()?.flatten().any(|entry| entry.path().extension().is_some_and(|it| it == "redb")))
 }

@@ -1,4 +1,4 @@
-//! The settings of the cluster in a node's own configuration.
+//! Detects cluster settings in a node's configuration that have no effect, because the cluster's values differ.
 
 use super::{
     cluster::SHARD_CAPACITY_KEY,
@@ -13,7 +13,8 @@ impl Config {
         self.cluster_keys.insert(SHARD_CAPACITY_KEY.path);
     }
 
-    /// The settings of this node's file that differ from `settings`, which are the cluster's and count.
+    /// Returns the settings in this node's configuration that are ignored because they differ from the cluster's
+    /// `settings`.
     pub fn overruled(&self, settings: &ClusterSettings) -> Vec<Overruled> {
         let pairs = self.cluster.values().into_iter().zip(settings.values());
         let named = pairs.filter(|((key, ours), (_, theirs))| self.cluster_keys.contains(key.path) && ours != theirs);

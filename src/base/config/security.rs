@@ -1,4 +1,4 @@
-//! What follows from the section `[security]`.
+//! Validation and derived values for the section `[security]`.
 
 use std::collections::BTreeSet;
 
@@ -9,19 +9,19 @@ use super::{
 };
 
 impl SecurityConfig {
-    /// Whether the node's ports speak TLS.
+    /// Returns whether the node's ports use TLS.
     pub fn has_tls(&self) -> bool {
         self.secret_path.is_some() || self.ca_path.is_some()
     }
 
-    /// Whether a caller at the ports between nodes may be taken for a node: it has shown a node's certificate, or the
-    /// administrator vouches for the network.
+    /// Returns whether a caller on the inter-node ports can be trusted to be a node: either it has presented a node
+    /// certificate, or the administrator has declared the network trusted.
     pub fn trusts_peers(&self) -> bool {
         self.has_tls() || self.insecure || !self.trusted_networks.is_empty()
     }
 
-    /// Records the hash of the secret's token. Such a cluster always has a user, so by default its clients need no
-    /// certificate.
+    /// Records the hash of the token in the secret file. A cluster with such a token always has a user, so by default
+    /// its clients need no certificate.
     pub fn set_first_admin(&mut self, token_hash: [u8; 32]) {
         self.first_admin = Some(token_hash);
         if !self.is_client_cert_auth_given {
@@ -29,7 +29,7 @@ impl SecurityConfig {
         }
     }
 
-    /// Checks that the keys of the section fit together.
+    /// Checks that the keys of the section `[security]` are consistent with each other.
     pub(super) fn check(&self) -> Result<(), Fault> {
         for name in &self.host_names {
             if split_address(&format!("{name}:1")).is_none() && name.parse::<std::net::Ipv6Addr>().is_err() {
@@ -55,8 +55,8 @@ impl SecurityConfig {
 }
 
 impl Config {
-    /// The names and IP addresses by which this configuration refers to its own node. They are in lower case, and have
-    /// no brackets and no final dot.
+    /// Returns the host names and IP addresses by which this configuration refers to its own node, in lower case and
+    /// without brackets or a trailing dot.
     pub fn own_hosts(&self) -> BTreeSet<String> {
         let http_host = self.http_address.as_deref().and_then(split_address).map(|(host, _)| host);
         let listed = self.host.iter().chain(&self.security.host_names).map(String::as_str);

@@ -1,5 +1,5 @@
-//! Reads TOML by the list of keys. An unknown key is an error: it may be a misspelling of one that
-//! protects the node.
+//! Parses TOML according to the list of known keys. An unknown key is an error, since it may be a misspelling of a key
+//! that protects the node.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,14 +12,14 @@ use super::keys::{Fallback, KEYS, KeyInfo};
 use super::kind::{Kind, Setting};
 use crate::text::lookalike;
 
-/// The source of a value that is no default.
+/// The source of a value that is not a default.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Origin {
-    /// The name of a file, a variable or a flag.
+    /// The value was set explicitly by the named file, environment variable or flag.
     Given(String),
-    /// It follows from this key, or from the place where the node runs.
+    /// The value was derived from the named key, or from the environment in which the node runs.
     Implied(&'static str),
-    /// It is the name of the machine.
+    /// The value is the machine's hostname.
     Machine,
 }
 
@@ -33,13 +33,13 @@ impl fmt::Display for Origin {
     }
 }
 
-/// The values of a file, and those that override or complete it. A key that is not there has its default.
+/// The values from a configuration file, along with overrides and derived values. A key that is absent has its default.
 ///
-/// A getter panics if the list of keys disagrees with the caller on a key's name or kind. No file can cause that.
+/// The getters panic if the caller uses an unknown key or the wrong type. No file can cause that.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Settings {
     given: BTreeMap<&'static str, (Setting, Origin)>,
-    /// See [`super::Config::http_address`].
+    /// The default HTTP address, derived from `host`. See [`super::Config::http_address`].
     pub(super) http_address: Option<String>,
 }
 
@@ -62,17 +62,17 @@ impl Settings {
         self.given.insert(path, (setting, origin));
     }
 
-    /// Gives a key this value, unless it has one.
+    /// Sets a derived value for a key, unless the key already has a value.
     pub(super) fn imply(&mut self, path: &'static str, setting: Setting, origin: Origin) {
         self.given.entry(path).or_insert((setting, origin));
     }
 
-    /// The source of a key's value; `None` if it has its default.
+    /// Returns the source of a key's value, or `None` if the key has its default.
     pub(super) fn origin(&self, path: &str) -> Option<&Origin> {
         self.given.get(path).map(|(_, origin)| origin)
     }
 
-    /// The value of a key; `None` if it is not given and its default is found at the start.
+    /// Returns the value of a key, or `None` if the key is not set and its default is only determined at startup.
     pub(super) fn value(&self, path: &str) -> Option<Setting> {
         if let Some((setting, _)) = self.given.get(path) {
             return Some(setting.clone());
@@ -85,7 +85,7 @@ impl Settings {
         }
     }
 
-    /// The value of a key that has a default in the list.
+    /// Returns the value of a key. Panics if the key is not set and has no fixed default.
     pub(super) fn get(&self, path: &str) -> Setting {
         self.value(path).unwrap_or_else(|| panic!("{path} has no default in the list"))
     }
@@ -98,7 +98,7 @@ impl Settings {
         FromSetting::from_setting(self.get(path))
     }
 
-    /// Whether the key has another source than its default.
+    /// Returns whether the key was set or derived, as opposed to left at its default.
     pub(super) fn is_given(&self, path: &str) -> bool {
         self.given.contains_key(path)
     }
@@ -109,7 +109,7 @@ fn read_default(key: &KeyInfo, toml: &str) -> Setting {
     key.kind.read(&value).unwrap_or_else(|| panic!("default of {} is out of its own range", key.path))
 }
 
-/// A walk over a file's tables.
+/// Walks the tables of a TOML file, collecting settings, warnings and unknown keys.
 struct Walk<'a> {
     file: &'a str,
     settings: Settings,
@@ -151,7 +151,8 @@ impl Walk<'_> {
             let cause = cause.map_or_else(String::new, |why| format!(" ({why})"));
             return Err(self.refuse(key.path, value, format!("{}{cause}", key.kind)));
         };
-        // A path that begins with a variable has a warning of its own, and keys of users may look like anything.
+        // Only warn for names and labels: a path that begins with a variable has its own warning, and user keys may
+        // contain anything.
         if let Some(why) = unexpanded.filter(|_| matches!(key.kind, Kind::Name | Kind::Names | Kind::Labels)) {
             self.warnings.push(Warning::ambiguous(self.file, key.path, format!("{value} counts as it stands: {why}")));
         }

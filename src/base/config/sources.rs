@@ -1,5 +1,5 @@
-//! A configuration from all its sources. A flag overrides a variable, a variable overrides the file, and the file
-//! overrides the keys that [follow from the host](super::host).
+//! Loads a configuration from all its sources. Flags override environment variables, variables override the file, and
+//! the file overrides the keys that are [derived from the host](super::host).
 
 use std::{collections::BTreeMap, path::PathBuf};
 
@@ -13,31 +13,32 @@ use super::{
     variables::{self, IN_IMAGE, SHORT_NAMES},
 };
 
-/// The file of a node that is given none, and the further one of the image.
+/// The configuration file that is read if none is specified.
 const USUAL_FILE: &str = "./cube.toml";
+/// The configuration file that the container image falls back to.
 const IMAGE_FILE: &str = "/etc/cube.toml";
 
 /// The sources of a node's configuration.
 #[derive(Clone, Debug, Default)]
 pub struct Sources {
-    /// The file that was named. Without one the usual file is read, if it is there.
+    /// The configuration file, if one was specified. Otherwise the default file is read, if it exists.
     pub file: Option<PathBuf>,
-    /// The environment.
+    /// The environment variables, by name.
     pub variables: BTreeMap<String, String>,
-    /// The flags that were given: each with the path of its key, and its text.
+    /// The command-line flags that were given, each as flag name, key path and value.
     pub flags: Vec<(&'static str, &'static str, String)>,
 }
 
-/// A configuration, and where it came from.
+/// A loaded configuration, with its warnings and the source of each value.
 #[derive(Clone, Debug)]
 pub struct Loaded {
-    /// The configuration.
+    /// The validated configuration.
     pub config: Config,
-    /// The doubts about it.
+    /// The warnings about ignored, ambiguous or overridden keys.
     pub warnings: Vec<Warning>,
-    /// The file that was read.
+    /// The configuration file that was read, if any.
     pub file: Option<PathBuf>,
-    /// All keys, in the order of the reference.
+    /// The value and source of every key, in the order of the reference.
     pub values: Vec<SourcedValue>,
 }
 
@@ -46,18 +47,18 @@ pub struct Loaded {
 pub struct SourcedValue {
     /// The key with its section.
     pub key: &'static str,
-    /// The value as TOML, or in words if it is found at the start.
+    /// The value as TOML, or a description if the value is determined at startup.
     pub value: String,
-    /// The source in words; `None` for a default.
+    /// A description of the value's source, or `None` for a default.
     pub source: Option<String>,
 }
 
 impl Sources {
-    /// Reads all sources.
+    /// Reads and merges all sources, and validates the resulting configuration.
     pub fn load(&self) -> Result<Loaded, ConfigError> {
         let is_in_image = self.variables.get(IN_IMAGE).is_some_and(|value| value == "true");
         let usual = [USUAL_FILE].into_iter().chain(is_in_image.then_some(IMAGE_FILE)).map(PathBuf::from);
-        // A dangling link is a file that was meant to be read.
+        // A dangling symlink counts as present, since the user clearly meant that file to be read.
         let file = self.file.clone().or_else(|| usual.into_iter().find(|path| path.symlink_metadata().is_ok()));
         let name = file.as_ref().map_or_else(|| "the configuration".into(), |path| path.display().to_string());
         let text = file.as_deref().map(super::read_file).transpose()?.unwrap_or_default();
@@ -76,7 +77,8 @@ impl Sources {
         warnings.extend(overrides::hidden_folders(&name, &of_file, &self.variables, start, &settings));
         warnings.extend(overrides::changed_identity(&name, of_file, &settings));
         if self.file.is_none() && file.as_deref() == Some(IMAGE_FILE.as_ref()) {
-            // A port that is published leads to the container's address, and a file cannot say `--addr`.
+            // Bind all interfaces: published ports are forwarded to the container's address, and a file cannot set
+            // `--addr`.
             config.http_address.get_or_insert_with(|| format!("{}:8080", host::ALL_INTERFACES));
         }
         let values = KEYS.iter().map(|key| sourced(key, &settings)).collect();
@@ -111,7 +113,7 @@ impl Sources {
     }
 }
 
-/// Gives `key` the value `text` of the variable or flag `source`.
+/// Parses `text` and assigns it to `key`. `source` is the name of the environment variable or flag that provided it.
 fn set(
     settings: &mut Settings,
     key: &'static KeyInfo,
@@ -121,7 +123,7 @@ fn set(
 ) -> Result<(), ConfigError> {
     let refusal =
         |valid| ConfigError::Value { file: source.into(), key: key.path.into(), value: format!("{text:?}"), valid };
-    // A file of variables may have the line ends of Windows.
+    // An env file may have Windows line endings.
     let text = text.trim();
     if text.contains(char::REPLACEMENT_CHARACTER) {
         return Err(refusal("text in UTF-8".into()));
@@ -130,7 +132,7 @@ fn set(
         return Err(refusal(format!("{} ({why})", key.kind)));
     }
     let setting = key.kind.read_text(text).ok_or_else(|| refusal(key.kind.describe_text()))?;
-    // The variable of a script may be unset. Each node would then found a cluster of its own.
+    // An empty peer list probably comes from an unset shell variable. Each node would then bootstrap its own cluster.
     if key.path == "peers" && setting == Setting::List(Vec::new()) {
         return Err(refusal("hosts with commas between them; leave it out for a single node".into()));
     }

@@ -1,4 +1,4 @@
-//! Durations, sizes, addresses and URLs: parsed and printed.
+//! Parses and formats durations, sizes, addresses and URLs.
 
 use std::time::Duration;
 
@@ -11,21 +11,21 @@ pub(super) const GB: u64 = 1024 * MB;
 /// A terabyte.
 pub(super) const TB: u64 = 1024 * GB;
 
-/// The largest first, so that the shortest form is found.
+/// The size units in bytes. The largest comes first, so that formatting finds the shortest form.
 const SIZE_UNITS: [(&str, u64); 5] = [("TB", TB), ("GB", GB), ("MB", MB), ("KB", KB), ("B", 1)];
 
-/// Milliseconds of each unit, the largest first.
+/// The time units in milliseconds, the largest first.
 const TIME_UNITS: [(&str, u128); 5] = [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1000), ("ms", 1)];
 
 const SCHEMES: [&str; 2] = ["http://", "https://"];
 
-/// The text is not a URL.
+/// The error for text that is not a URL of the form `http://host:port`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is not a URL: expected http://host:port")]
 pub struct NotAUrl(pub String);
 
-/// The `host:port` inside `http://host:port`. `https` is the same: `[security]` decides whether connections are
-/// encrypted.
+/// Extracts `host:port` from `http://host:port`. The scheme `https` is treated identically, since the section
+/// `[security]` decides whether connections are encrypted.
 pub fn host_port(url: &str) -> Result<String, NotAUrl> {
     let refused = || NotAUrl(url.to_owned());
     let rest = SCHEMES.iter().find_map(|scheme| url.strip_prefix(scheme)).ok_or_else(refused)?;
@@ -33,18 +33,18 @@ pub fn host_port(url: &str) -> Result<String, NotAUrl> {
     split_address(address).map(|_| address.to_owned()).ok_or_else(refused)
 }
 
-/// The `host:port` of a URL. Any other text is returned as it is.
+/// Returns the `host:port` of a URL. Any other text is returned unchanged.
 pub(super) fn bare_address(url: &str) -> &str {
     SCHEMES.iter().find_map(|scheme| url.strip_prefix(scheme)).unwrap_or(url).trim_end_matches('/')
 }
 
-/// Whether only this machine reaches `host:port`.
+/// Returns whether `host:port` is a loopback address, which only this machine can reach.
 pub(super) fn is_loopback(address: &str) -> bool {
     let host = split_address(address).map_or(address, |(host, _)| host).trim_matches(['[', ']']);
     host == "localhost" || host.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_loopback())
 }
 
-/// Host and port of `host:port`. An IPv6 host keeps its brackets, which mark its end.
+/// Splits `host:port` into host and port. An IPv6 host keeps its brackets.
 pub(super) fn split_address(text: &str) -> Option<(&str, u16)> {
     let (host, port) = text.rsplit_once(':')?;
     if !port.bytes().all(|byte| byte.is_ascii_digit()) {
@@ -62,13 +62,13 @@ fn host_is_valid(host: &str) -> bool {
     !host.is_empty() && host.bytes().all(name_byte)
 }
 
-/// Whether the host means every interface. Such an address can be bound, but others cannot dial it.
+/// Returns whether the host denotes all interfaces. Such an address can be bound, but not dialed by others.
 pub(super) fn is_wildcard(host: &str) -> bool {
     let ip = host.trim_start_matches('[').trim_end_matches(']').parse::<std::net::IpAddr>();
     ip.is_ok_and(|ip| ip.is_unspecified())
 }
 
-/// Bytes of `200MB` or `1.5GB`, rounded down. `200MiB`, `200Mi` and `200m` are read as the same number.
+/// Parses a size such as `200MB` or `1.5GB` into bytes, rounding down. `200MiB`, `200Mi` and `200m` all equal `200MB`.
 pub fn parse_size(text: &str) -> Option<u64> {
     let text = text.trim();
     let digits = text.bytes().take_while(|byte| byte.is_ascii_digit() || *byte == b'.').count();
@@ -86,34 +86,35 @@ pub fn parse_size(text: &str) -> Option<u64> {
     u64::try_from(scaled / 10_u128.checked_pow(fraction.len().try_into().ok()?)?).ok()
 }
 
-/// A size in the largest unit that fits.
+/// Formats a size in the largest unit that divides it evenly.
 pub(super) fn format_size(bytes: u64) -> String {
     let fits = |unit: &&(&str, u64)| bytes >= unit.1 && bytes.is_multiple_of(unit.1);
     let (name, scale) = SIZE_UNITS.iter().find(fits).unwrap_or(&("B", 1));
     format!("{}{name}", bytes / scale)
 }
 
-/// The reason why a duration with the unit `M` is doubted.
+/// The error message for a duration with the ambiguous unit `M`.
 pub(super) const MONTH_OR_MINUTE: &str = "M may mean minutes or months; write \"m\" or \"months\"";
 
-/// Whether `text` has a number with the unit `M`.
+/// Returns whether `text` contains a number with the unit `M`.
 pub(super) fn has_capital_m(text: &str) -> bool {
     let has_number = text.contains(|letter: char| letter.is_ascii_digit());
     has_number && text.split(|letter: char| !letter.is_alphabetic()).any(|unit| unit == "M")
 }
 
-/// A duration that a user has written, such as `15s`, `15S` or `1h 30m`. The unit `M` is refused, and an error names the
-/// cause.
+/// Parses a duration from user input, such as `15s`, `15S` or `1h 30m`. The ambiguous unit `M` is rejected, and the
+/// error explains what is wrong.
 pub fn read_duration(text: &str) -> Result<Duration, String> {
     let why = if has_capital_m(text) { MONTH_OR_MINUTE } else { "each number needs a unit: ms, s, m, h or d" };
     let duration = parse_duration(text).filter(|_| !has_capital_m(text));
     duration.ok_or_else(|| format!("{text:?} is not a duration such as \"12s 500ms\": {why}"))
 }
 
-/// A stored duration. Unlike [`read_duration`] it takes `M` for a month, since a setting in Prophet's log may have it.
+/// Parses a stored duration. Unlike [`read_duration`], this accepts `M` as months, since a setting in Prophet's log may
+/// use it.
 pub fn parse_duration(text: &str) -> Option<Duration> {
     let text = if has_capital_m(text) { text.to_owned() } else { text.to_ascii_lowercase() };
-    // The parts are added here, because humantime panics over some sums that are too large.
+    // Sum the parts here, because humantime panics on some sums that overflow.
     let (mut sum, mut rest) = (Duration::ZERO, text.trim());
     loop {
         let unit = rest.find(char::is_alphabetic).unwrap_or(rest.len());
@@ -127,7 +128,7 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
     }
 }
 
-/// A duration in the largest unit that fits.
+/// Formats a duration in the largest unit that divides it evenly.
 pub(super) fn format_duration(duration: Duration) -> String {
     let millis = duration.as_millis();
     let fits = |unit: &&(&str, u128)| millis >= unit.1 && millis.is_multiple_of(unit.1);

@@ -1,24 +1,26 @@
-//! Environment variables, which set keys as a file does.
+//! Environment variables that set configuration keys.
 
 use super::{
     error::{ConfigError, Warning},
     keys::{KEYS, KeyInfo},
 };
 
-/// Each variable of MatrixKV begins with this.
+/// The prefix of all MatrixKV environment variables.
 const PREFIX: &str = "MATRIXKV_";
 
 /// The short name of the variable for `dir-data`.
 const DATA: &str = "MATRIXKV_DATA";
 /// The short name of the variable for `security.secret-path`, which `ctl` reads too.
 const SECRET: &str = "MATRIXKV_SECRET";
-/// Each short name, with its key.
+/// The short variable names, each with the key that it sets.
 pub(super) const SHORT_NAMES: [(&str, &str); 2] = [(DATA, "dir-data"), (SECRET, "security.secret-path")];
 
-/// The image sets this variable, so that a node without a file uses its volume and serves on its published ports.
+/// The variable that the container image sets, so that a node without a file uses the image's volume and serves on its
+/// published ports.
 pub const IN_IMAGE: &str = "MATRIXKV_IN_IMAGE";
 
-/// The variables of flags, of `ctl`, of the simulator and of the build, without their prefix.
+/// Known variables that set no configuration key, without their prefix. They belong to flags, `ctl`, the simulator and
+/// the build.
 const OF_OTHERS: [&str; 23] = [
     "BACKTRACE",
     "CA",
@@ -45,12 +47,13 @@ const OF_OTHERS: [&str; 23] = [
     "VERSION",
 ];
 
-/// The variables that change a node's configuration. A program that starts nodes of its own removes them.
+/// Returns the names of all variables that affect a node's configuration. A program that spawns nodes removes them from
+/// the environment.
 pub fn variables() -> impl Iterator<Item = String> {
     KEYS.iter().map(KeyInfo::variable).chain([DATA, SECRET, IN_IMAGE].map(String::from))
 }
 
-/// The key that the variable `name` sets.
+/// Returns the key that the variable `name` sets, if any.
 pub(super) fn key_of(name: &str) -> Option<&'static KeyInfo> {
     match SHORT_NAMES.iter().find(|(short, _)| *short == name) {
         Some((_, path)) => KeyInfo::find(path),
@@ -58,8 +61,8 @@ pub(super) fn key_of(name: &str) -> Option<&'static KeyInfo> {
     }
 }
 
-/// Judges a variable that sets no key. Other programs set such variables too, so most get only a warning. The value may
-/// be a secret, and is never shown.
+/// Checks a variable that sets no key. Other programs set such variables too, so most only cause a warning. The value
+/// may be a secret, and is never displayed.
 pub(super) fn check_unknown(name: &str, value: &str) -> Result<Option<Warning>, ConfigError> {
     let Some(rest) = name.strip_prefix(PREFIX) else { return Ok(None) };
     if OF_OTHERS.contains(&rest) || is_service_link(rest, value) {
@@ -71,10 +74,11 @@ pub(super) fn check_unknown(name: &str, value: &str) -> Result<Option<Warning>, 
     }
 }
 
-/// The variable of `[security]` that `name` is a misspelling of. Without it the node could be more open than was meant.
+/// Returns the `[security]` variable of which `name` is probably a misspelling. Ignoring such a variable could leave
+/// the node less protected than intended.
 fn security_variable_meant(name: &str, rest: &str) -> Option<String> {
     let keys = KEYS.iter().filter(|key| key.section() == "security");
-    // The name of the section is often left out.
+    // Users often omit the section name.
     let distance = |known: &String| {
         let without_section = known.replacen("SECURITY_", "", 1);
         strsim::osa_distance(name, known).min(1 + strsim::osa_distance(name, &without_section))
@@ -101,7 +105,7 @@ fn warning(name: &str, rest: &str) -> Warning {
     }
 }
 
-/// Whether Kubernetes makes such a variable for a service whose name begins with `matrixkv`.
+/// Returns whether the variable is one that Kubernetes injects for a service whose name begins with `matrixkv`.
 fn is_service_link(rest: &str, value: &str) -> bool {
     let words: Vec<_> = rest.split('_').collect();
     let is_link = |pair: &[&str]| match pair {
