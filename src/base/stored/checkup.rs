@@ -1,4 +1,5 @@
-//! A released checkup has a node's notes among the addresses that it cannot reach, under topics that are no addresses.
+//! The released encoding of a health report. A node's notes are stored in the list of unreachable addresses, under
+//! topic strings that are not valid addresses.
 
 use std::time::Duration;
 
@@ -9,7 +10,8 @@ use crate::{
     wire::{Checkup, Note, StoreCheckup},
 };
 
-/// The notes of released builds. They take an unknown topic for an address of no node, and ignore it.
+/// The topic string under which each note is encoded. Released builds treat an unknown topic as an address that belongs
+/// to no node, and ignore it.
 const TOPICS: [(Note, &str); 12] = [
     (Note::ProtectedMode, "public addresses"),
     (Note::VolatileData, "a lasting folder"),
@@ -25,11 +27,12 @@ const TOPICS: [(Note, &str); 12] = [
     (Note::RestoreWaits, "a decided restore"),
 ];
 
-/// Released builds compare the text of this note too.
+/// The fixed text of the protected-mode note. Released builds compare the text as well as the topic.
 const PROTECTED_MODE: &str = "protected mode";
 
 impl Released for Checkup {
-    /// Name, data folder, whether it runs Prophet, store, unreachable addresses, and the time left to its certificate.
+    /// The node's name, its data directory token, whether it runs Prophet, its store's report, the unreachable
+    /// addresses, and the time until its certificate expires.
     type Form = (String, NodeToken, bool, Option<StoreCheckup>, Vec<(String, String)>, Option<Duration>);
 
     fn to_form(&self, fields_follow: bool) -> Self::Form {

@@ -1,22 +1,24 @@
-//! The key of a range of garbage is a shard and a replica. Two ids that no replica gets stand for rows of other origins.
+//! The key encoding of the garbage table, which lists ranges of rows to be deleted. A key consists of a shard id and a
+//! replica id. Two reserved replica ids mark rows that do not come from a destroyed replica.
 
 use crate::types::{ReplicaId, ShardId};
 
 const SPARED: ReplicaId = ReplicaId(u64::MAX);
 const UNFINISHED: ReplicaId = ReplicaId(u64::MAX - 1);
 
-/// Where the rows of a shard's garbage come from. The variants are in the order of their keys.
+/// The origin of a shard's garbage rows. The variants are declared in the order of their encoded keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Origin {
-    /// This replica was destroyed.
+    /// The rows belonged to this replica, which was destroyed.
     Replica(ReplicaId),
-    /// An incoming snapshot writes them in place, or did so until it was given up.
+    /// An incoming raft snapshot is writing the rows in place, or was doing so until it was aborted.
     UnfinishedSnapshot,
-    /// A replica that lives on has lost them, or their keys may not be occupied. A start spares them for a while.
+    /// The rows no longer belong to a replica that still exists, or their keys must not be marked as occupied. After a
+    /// restart, their deletion is postponed for a grace period.
     Spared,
 }
 
-/// The key in the table of garbage.
+/// Encodes a key of the garbage table.
 pub fn key(shard: ShardId, origin: Origin) -> Vec<u8> {
     let replica = match origin {
         Origin::Replica(replica) => replica,
@@ -26,7 +28,7 @@ pub fn key(shard: ShardId, origin: Origin) -> Vec<u8> {
     [shard.0.to_be_bytes(), replica.0.to_be_bytes()].concat()
 }
 
-/// The shard and the origin in such a key, if it is one.
+/// Decodes a key of the garbage table into its shard and origin. Returns `None` if the key is malformed.
 pub fn parse_key(key: &[u8]) -> Option<(ShardId, Origin)> {
     let (&[shard, replica], []) = key.as_chunks() else { return None };
     let origin = match ReplicaId(u64::from_be_bytes(replica)) {

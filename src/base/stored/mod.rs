@@ -1,11 +1,11 @@
-//! The bytes of released builds, and their conversions to and from the types in memory.
+//! The encodings that released builds use, and their conversions to and from the in-memory types.
 //!
-//! Those builds could not add a field to a row or a message, so they hid new facts in values that cannot occur, such as
-//! a grant of an impossible prefix. These forms are on disks and the previous release expects them, so they are
-//! still written. No other code knows them (`tests/tidy/stored.rs`).
+//! Those builds could not add fields to a row or a message, so they encoded new information as sentinel values, such as
+//! a grant with an impossible prefix. These encodings exist on disk and the previous release expects them, so they are
+//! still written. No other code may know about the sentinels (`tests/tidy/stored.rs`).
 //!
-//! **This folder is frozen.** A new fact is a [tagged field](crate::tagged) or a new variant, and needs no change here.
-//! `tests/core/stored` compares the conversions with those of release 0.1.6.
+//! **This directory is frozen.** Add new information as a [tagged field](crate::tagged) or a new variant, which needs
+//! no change here. `tests/core/stored` compares the conversions with those of release 0.1.6.
 
 #![allow(clippy::needless_update, reason = "`..blank()` fills the fields that a type gains later")]
 
@@ -35,20 +35,22 @@ use crate::{
     wire::{Checkup, OperatorInfo, Refusal, StoreInfo, WriteId},
 };
 
-/// As the last entry in a list of names, this says that tagged fields follow. No configuration can have such a name.
+/// A sentinel at the end of a list of names, which signals that tagged fields follow. No configured name can equal it.
 const FIELDS_FOLLOW: &str = "\0fields";
 
-/// A type with a released form. That form has one more hiding place, which says that tagged fields follow it.
+/// A type whose encoding was fixed by a release. The encoding reserves one sentinel to signal that tagged fields
+/// follow.
 trait Released: Tagged {
     type Form: Serialize + DeserializeOwned;
 
     fn to_form(&self, fields_follow: bool) -> Self::Form;
 
-    /// The value without its tagged fields, and whether any follow; `None` if no build writes this form.
+    /// Converts from the released encoding. Returns the value without its tagged fields and whether any follow, or
+    /// `None` if no build writes such an encoding.
     fn from_form(form: Self::Form) -> Option<(Self, bool)>;
 }
 
-/// Encodes each of these types as its released form, and then its tagged fields if it has any in use.
+/// Implements serde for the given types: the released encoding comes first, followed by any tagged fields that are set.
 macro_rules! encode_as_released {
     ($($type:ty),*) => {$(
         impl Serialize for $type {

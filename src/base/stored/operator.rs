@@ -1,10 +1,11 @@
-//! A released operator has its fields by position. A last step that no operator has says that tagged fields follow.
+//! The released encoding of an operator, with its fields by position. A sentinel as the last step signals that tagged
+//! fields follow.
 
 use super::{FIELDS_FOLLOW, Released};
 use crate::{tagged::Tagged, types::ShardId, wire::OperatorInfo};
 
 impl Released for OperatorInfo {
-    /// Shard, kind, steps, steps done, reason, outcome and age.
+    /// The operator's shard, kind, steps, number of completed steps, reason, outcome and age in milliseconds.
     type Form = (ShardId, String, Vec<String>, u32, String, String, u64);
 
     fn to_form(&self, fields_follow: bool) -> Self::Form {

@@ -1,4 +1,5 @@
-//! A released refusal is a variant with a sentence. The causes that came later have a variant of their own.
+//! The released encoding of a refusal: one enum variant for each original cause, most with a message. All later causes
+//! share the variant `Any`.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,7 +9,7 @@ use crate::{
     wire::{Refusal, RefusalCause as Cause},
 };
 
-/// The place of a variant is its tag.
+/// The released encoding of a refusal. postcard numbers variants by position, so their order must not change.
 #[derive(Serialize, Deserialize)]
 pub(super) enum Form {
     NotLeader(Box<ShardRoute>),
@@ -21,7 +22,7 @@ pub(super) enum Form {
     KeyIsBusy(String),
     Locked,
     Lost(String),
-    /// Any refusal, and whether tagged fields follow.
+    /// A refusal with any cause: the cause, the message, and whether tagged fields follow.
     Any(Cause, String, bool),
 }
 

@@ -1,5 +1,5 @@
-//! A released address book has the refusal of its own folder among the versions of other folders, under a token that no
-//! folder has.
+//! The released encoding of the fencing state in the address book. If the node's own data directory was fenced, the
+//! reason is stored among the versions of the other directories, under a reserved token.
 
 use std::collections::BTreeMap;
 
@@ -11,22 +11,23 @@ const REFUSAL: NodeToken = NodeToken::NONE;
 
 type Form = BTreeMap<NodeToken, FolderVersion>;
 
-/// The part of admission that outlasts a run.
+/// The fencing state that a node persists across restarts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Form", into = "Form")]
 pub struct SavedVersions {
-    /// The last version in which each other folder has taken part.
+    /// The latest version at which each other data directory took part in the cluster.
     pub folders: BTreeMap<NodeToken, FolderVersion>,
-    /// The reason why this node's folder must not take part, if there is one.
+    /// The reason why this node's own data directory is fenced, if it is.
     pub refusal: Option<SavedRefusal>,
 }
 
-/// The reason why a folder must not take part.
+/// The persisted reason why a data directory is fenced, and must not take part in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SavedRefusal {
-    /// It lacks batches of this incarnation.
+    /// The directory is a stale copy, which lacks batches written by this incarnation.
     OldCopy(Incarnation),
-    /// Its store was removed or given up, which this incarnation was told. Release 0.1.5 does not save which.
+    /// The directory's store was removed or abandoned. Holds the incarnation that was notified, which is `None` if
+    /// release 0.1.5 wrote the row.
     GivenUp(Option<Incarnation>),
 }
 

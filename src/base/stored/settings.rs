@@ -1,6 +1,6 @@
-//! The first builds know only the first settings of a cluster, which begin with `max_replicas`. Each later group of
-//! settings is left out while it has its defaults. Otherwise it comes first, behind a zero in the place of
-//! `max_replicas`, which is never valid. A third zero says that tagged fields follow.
+//! The released encoding of the cluster settings. The original settings begin with `max_replicas`. Each group of
+//! settings that was added later is omitted while it has its defaults. Otherwise the group comes first, introduced by a
+//! zero in place of `max_replicas`, for which zero is never valid. A third zero signals that tagged fields follow.
 
 use std::{fmt, time::Duration};
 
@@ -15,10 +15,10 @@ use crate::{
     tagged::Tagged,
 };
 
-/// `merge_after` and `split_load` of an encoding without them.
+/// The values of `merge_after` and `split_load` if the encoding omits them.
 const MISSING: (Duration, u64) = (MERGE_AFTER_IF_MISSING, SPLIT_LOAD_IF_MISSING);
 
-/// Settings, and whether tagged fields follow them.
+/// The cluster settings in their released encoding, and whether tagged fields follow.
 pub(super) struct Form(ClusterSettings, bool);
 
 impl Released for ClusterSettings {

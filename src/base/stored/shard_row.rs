@@ -1,5 +1,5 @@
-//! The row of a shard's state machine. Releases have added fields at its end, and it ends after the last one in use.
-//! Tagged fields follow all of those.
+//! The encoding of the row that holds a shard's state machine. Releases have appended fields to it, and the encoding
+//! ends after the last field that is in use. Tagged fields follow all the others.
 
 use serde::{Serialize, Serializer, de::DeserializeOwned, ser::SerializeTuple};
 
@@ -8,9 +8,9 @@ use crate::{
     wire::{CodecError, without_version},
 };
 
-/// A field after which the row goes on.
+/// An optional trailing field of the shard row, which is only encoded if it or a later field is in use.
 pub trait InUse {
-    /// Whether the row must have this field. Otherwise its default stands for it.
+    /// Returns whether the field must be encoded. An omitted field decodes to its default.
     fn is_in_use(&self) -> bool;
 }
 
@@ -20,10 +20,11 @@ impl<T> InUse for Option<T> {
     }
 }
 
-/// The fields of the row, in their order. Their types belong to the crate of the state machines.
+/// The fields of a shard's state machine row, in encoding order. The struct is generic because the field types are
+/// defined in `matrixkv-core`.
 #[allow(missing_docs, reason = "the state machine describes its fields")]
 pub struct ShardRow<First, Tail, Sessions, SessionTable, Replays, ReplayTable> {
-    /// The fields of the first release.
+    /// The fields that the row had in the first release.
     pub first: First,
     pub time: u64,
     pub fence: u64,
@@ -83,7 +84,7 @@ where
     R: DeserializeOwned + Default,
     RT: DeserializeOwned + Default,
 {
-    /// The row with these bytes. It may end between two fields, but not inside one.
+    /// Decodes a row. The bytes may end between two fields, but not in the middle of one.
     pub fn read(bytes: &[u8]) -> Result<Self, CodecError> {
         let rest = &mut without_version(bytes)?;
         let row = ShardRow {

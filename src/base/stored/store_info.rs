@@ -1,5 +1,5 @@
-//! A released store has its later facts in labels with reserved names, which follow those of its configuration. Labels
-//! pass through a Prophet of any build.
+//! The released encoding of a store's metadata. Fields that were added later are encoded as labels with reserved names,
+//! after the configured labels. Any build of Prophet passes labels through unchanged.
 
 use std::time::Duration;
 
@@ -14,9 +14,9 @@ use crate::{
 
 const HOLDS: &str = "matrixkv-holds-upgrade";
 const FINISHES: &str = "matrixkv-finishes-upgrade";
-/// Its value is empty on a node without a port for etcd's clients.
+/// The label for the node's etcd client URL. The value is empty if the node has no etcd port.
 const ETCD_URL: &str = "matrixkv-etcd-url";
-/// Its value is in milliseconds.
+/// The label for the node's retention of etcd revisions, in milliseconds.
 const ETCD_RETENTION: &str = "matrixkv-etcd-retention";
 const RESTORED: &str = "matrixkv-restored";
 
@@ -40,8 +40,9 @@ pub(super) struct Form {
     heard_ms_ago: Option<u64>,
 }
 
-/// Takes the last label away if it has this name, and gives its value. One whose value would not be written back as it
-/// is stays among the configured labels, so that each member of Prophet writes the row that it was sent.
+/// Removes the last label if it has the given name, and returns its parsed value. A label whose value would not be
+/// re-encoded identically stays among the configured labels, so that every Prophet member writes exactly the row that
+/// it received.
 fn take_last<T: std::str::FromStr + ToString>(labels: &mut Vec<(String, String)>, name: &str) -> Option<T> {
     let (_, text) = labels.last().filter(|(last, _)| last == name)?;
     let value = text.parse().ok().filter(|value: &T| value.to_string() == *text)?;

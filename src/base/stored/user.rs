@@ -1,5 +1,6 @@
-//! A released user has only grants. Its keyspace, its right to back up and its old tokens are *marks*: grants whose
-//! prefix begins with the byte 0xff. No command can give such a prefix of keys, since it is no UTF-8.
+//! The released encoding of a user, which only has room for grants. The keyspace, the backup permission and the old
+//! tokens are encoded as *markers*: grants whose prefix begins with the byte 0xff. No command can grant such a prefix,
+//! since it is not valid UTF-8.
 
 use std::time::Duration;
 
@@ -13,12 +14,12 @@ use crate::{
 };
 
 const MARK: &[u8] = b"\xff";
-/// The name of the keyspace follows.
+/// The prefix of the marker grant for a keyspace, followed by the keyspace's name.
 const KEYSPACE: &[u8] = b"\xffkeyspace:";
 const BACKUP: &[u8] = b"\xffbackup";
-/// The hash of the token follows, and then its end in milliseconds.
+/// The prefix of the marker grant for an old token, followed by the token's hash and its expiry in milliseconds.
 const OLD_TOKEN: &[u8] = b"\xffold-token:";
-/// The last grant of a user with tagged fields.
+/// The marker grant that comes last if the user has tagged fields.
 const FIELDS_FOLLOW: &[u8] = b"\xfffields";
 
 fn mark(parts: &[&[u8]]) -> Grant {
@@ -31,11 +32,11 @@ fn old_token(rest: &[u8]) -> Option<OldToken> {
 }
 
 impl User {
-    /// This user after `edit`, or the reason against that.
+    /// Returns this user with `edit` applied, or the reason why the edit is rejected.
     #[doc(hidden)]
     pub fn edited(self, edit: UserEdit) -> Result<User, String> {
-        // A member of Prophet with an older build appends each new grant, and a rotation appends all old tokens anew.
-        // All members must write the same row.
+        // Keep the order of grants that a Prophet member with an older build produces, since all members must write the
+        // same row: new grants are appended, and a rotation re-appends all old tokens.
         let mut grants = self.released_grants();
         if matches!(edit, UserEdit::Rotate { .. }) {
             grants.retain(|grant| !grant.prefix.starts_with(OLD_TOKEN));
@@ -49,6 +50,7 @@ impl User {
         Ok(edited)
     }
 
+    /// Returns the marker grants that encode the backup permission, the keyspace and the old tokens.
     fn marks(&self) -> impl Iterator<Item = Grant> {
         let backup = self.may_back_up.then(|| mark(&[BACKUP]));
         let keyspace = self.keyspace.as_ref().map(|name| mark(&[KEYSPACE, name.as_bytes()]));
@@ -58,12 +60,14 @@ impl User {
         backup.into_iter().chain(keyspace).chain(old_tokens)
     }
 
-    /// The place of each of [`Self::marks`] among the released `grants`; empty if they stand at the end, in that order.
+    /// Returns the position of each of [`Self::marks`] within the encoded `grants`. The result is empty if the markers
+    /// come last and in their default order.
     fn places_of_marks(&self, grants: &[Grant]) -> Vec<usize> {
         let places: Vec<_> = self.marks().filter_map(|mark| grants.iter().position(|grant| *grant == mark)).collect();
         if places.iter().copied().eq(self.grants.len()..grants.len()) { Vec::new() } else { places }
     }
 
+    /// Returns the grants as the released encoding lists them, with the markers inserted at their positions.
     fn released_grants(&self) -> Vec<Grant> {
         let place = |nth: usize| self.released_order.get(nth).copied().unwrap_or(usize::MAX);
         let mut marks: Vec<_> = self.marks().enumerate().map(|(nth, mark)| (place(nth), mark)).collect();
@@ -77,7 +81,7 @@ impl User {
 }
 
 impl Released for User {
-    /// Name, hash of the token, role and grants.
+    /// The user's name, token hash, role and grants.
     type Form = (String, [u8; 32], Role, Vec<Grant>);
 
     fn to_form(&self, fields_follow: bool) -> Self::Form {

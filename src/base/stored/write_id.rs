@@ -1,4 +1,5 @@
-//! The first builds wrote the id of a write as 16 bytes of a hash. Each later form begins with a hash that no write has.
+//! The released encoding of a write id. The original encoding is a 16-byte hash. Each later encoding begins with a
+//! reserved hash that no write can have.
 
 use std::fmt;
 
@@ -13,21 +14,22 @@ use crate::{
     wire::{Judged, RecentWrite, Scope, Sequence, WriteId},
 };
 
-/// The hash and the place in a session follow.
+/// The sentinel for an id within a client session. The real hash and the position in the session follow.
 const SESSION_FOLLOWS: [u8; 16] = [0xff; 16];
-/// Announces an id that [keeps results](WriteId::keeping_results).
+/// The sentinel for an id that [keeps results](WriteId::keeping_results).
 const KEEPS_RESULTS: [u8; 16] = [0xfe; 16];
-/// Announces the `Idempotency-Key` [of a user](WriteId::of_user).
+/// The sentinel for an `Idempotency-Key` that is [scoped to a user](WriteId::of_user).
 const USER_FOLLOWS: [u8; 16] = [0xfd; 16];
-/// Announces an `Idempotency-Key` that [may spill](WriteId::spilling).
+/// The sentinel for an `Idempotency-Key` that [may spill](WriteId::spilling) from the key's row into a bucket.
 const MAY_SPILL: [u8; 16] = [0xfc; 16];
-/// The hash of the write that stands for [`RecentWrite::Spill`].
+/// The reserved write hash that encodes [`RecentWrite::Spill`].
 const SPILLED: [u8; 16] = [0xfb; 16];
-/// Announces an id with tagged fields.
+/// The sentinel for an id that has tagged fields.
 const FIELDS_FOLLOW: [u8; 16] = [0xfa; 16];
 
 impl WriteId {
-    /// The id with this hash, which the written key remembers.
+    /// Creates the id with this hash, which is recorded in the written key's row. A reserved hash is replaced with
+    /// zeros.
     pub(crate) fn named(hash: [u8; 16]) -> WriteId {
         let is_reserved =
             [SESSION_FOLLOWS, KEEPS_RESULTS, USER_FOLLOWS, MAY_SPILL, SPILLED, FIELDS_FOLLOW].contains(&hash);
@@ -35,7 +37,7 @@ impl WriteId {
     }
 }
 
-/// An id, and whether tagged fields follow it.
+/// A write id in its released encoding, and whether tagged fields follow.
 pub(super) struct Form(WriteId, bool);
 
 impl Released for WriteId {
