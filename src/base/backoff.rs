@@ -1,8 +1,8 @@
-//! Exponential backoff. Callers add the jitter and sleep, since each has its own generator and deadline.
+//! Exponential backoff. The caller adds jitter and sleeps, since each caller has its own random generator and deadline.
 
 use std::time::Duration;
 
-/// The delays between the tries of one operation: each is twice the one before, up to a limit.
+/// The delays between retries of one operation. Each delay is twice the previous one, up to a maximum.
 ///
 /// Invariant: `min <= delay <= max`.
 #[derive(Clone, Debug)]
@@ -13,32 +13,32 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// Delays from `min` to `max`.
+    /// Creates a backoff whose delay grows from `min` to `max`.
     #[inline]
     pub fn new(min: Duration, max: Duration) -> Backoff {
         assert!(!min.is_zero() && min <= max, "a backoff grows from a positive delay");
         Backoff { min, max, delay: min }
     }
 
-    /// The current delay.
+    /// Returns the current delay without increasing it.
     pub fn delay(&self) -> Duration {
         self.delay
     }
 
-    /// The delay after a failed try. The first one is `min`.
+    /// Returns the delay to wait after a failed attempt, and doubles it for the next call. The first delay is `min`.
     pub fn next_delay(&mut self) -> Duration {
         let delay = self.delay;
         self.grow_past(delay);
         delay
     }
 
-    /// Doubles the current delay, or `latency` if that is longer, and returns the new delay.
+    /// Sets the delay to twice the larger of the current delay and `latency`, capped at `max`, and returns it.
     pub fn grow_past(&mut self, latency: Duration) -> Duration {
         self.delay = self.delay.max(latency).saturating_mul(2).min(self.max);
         self.delay
     }
 
-    /// Starts again at `min`.
+    /// Resets the delay to `min`.
     pub fn reset(&mut self) {
         self.delay = self.min;
     }

@@ -1,26 +1,28 @@
-//! Faults at inner calls, after FoundationDB's BUGGIFY. Lower layers hide most faults of machines from the upper ones,
-//! so the simulator also makes calls between the parts of a node fail or wait. Each such place is a *site*.
+//! Fault injection at internal calls, modelled on FoundationDB's BUGGIFY. The lower layers hide most disk and network
+//! faults from the upper ones, so the simulator also fails or delays calls between the components of a node. Each such
+//! injection point is called a *site*.
 //!
-//! A site may do only what its caller must expect anyway: a refusal stands before the call, and an error after the call
-//! says that the outcome is unknown. Any task may be late.
+//! A site may only inject what its caller must handle anyway: a rejection before the call, an error after the call that
+//! reports an unknown outcome, or a delay, which any task can suffer.
 //!
-//! A site is known by its name and its [`Area`]. Injectors are kept for one thread, since the simulator runs each seed
-//! on a thread of its own.
+//! A site is identified by its name and its [`Area`]. Injectors are thread-local, since the simulator runs each seed on
+//! its own thread.
 
 use std::{cell::RefCell, pin::Pin, sync::Weak};
 
 use crate::probe::Area;
 
-/// Declares a site. The first argument is the `Env`, whose constant `BUGGIFY` removes the site from a server.
+/// Declares a fault injection site. The first argument is the `Env` type, whose constant `BUGGIFY` compiles the site
+/// out of a production server.
 ///
-/// | `buggify!(E, Reads, "name", ...)` | when the site strikes |
+/// | `buggify!(E, Reads, "name", ...)` | when the site fires |
 /// |---|---|
-/// | nothing more | The task waits. |
-/// | `answer` | The task waits, and keeps this variable on the heap meanwhile, so that its future does not grow. |
-/// | `return error` | The function returns. |
-/// | `\|pause\| return error` | The same, and the expression gets a [`Pause`] after which it can make the call. |
+/// | no further argument | The task is delayed. |
+/// | `variable` | The task is delayed. The variable is boxed meanwhile, so that the task's future does not grow. |
+/// | `return error` | The enclosing function returns `error`. |
+/// | `\|pause\| return error` | The function returns. The expression can await a [`Pause`], and then make the call. |
 ///
-/// A condition may stand before the last two forms.
+/// The last two forms accept a condition before the `return`.
 #[macro_export]
 macro_rules! declare_site {
     ($world:ident, $area:ident, $name:literal) => {
@@ -57,47 +59,47 @@ macro_rules! declare_site {
 }
 pub use declare_site as buggify;
 
-/// Stands for the `Env` in code that is compiled once for all worlds. A server then looks for an injector at the site,
-/// so use it for work that many requests share.
+/// A stand-in for the `Env` type at injection sites in code that the server and the simulator share without generics.
+/// Such a site also looks for an injector in production, so use it only for work that is amortized over many requests.
 pub struct AnyEnv;
 
 impl AnyEnv {
-    /// Whether sites are compiled.
+    /// Whether fault injection sites are compiled in.
     pub const BUGGIFY: bool = true;
 }
 
-/// A declared site.
+/// A fault injection site, as declared with `buggify!`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Site {
-    /// Its name in plans. Sites are sorted by it.
+    /// The name by which fault plans refer to the site. Sites are sorted by name.
     pub name: &'static str,
-    /// The part of the product that it belongs to.
+    /// The subsystem that the site belongs to.
     pub area: Area,
-    /// What it does.
+    /// The kind of fault that the site injects.
     pub effect: Effect,
-    /// The file that declares it, for reports only.
+    /// The source file that declares the site. Only used in reports.
     pub file: &'static str,
-    /// The line in that file.
+    /// The source line that declares the site.
     pub line: u32,
 }
 
 inventory::collect!(Site);
 
-/// What a site does when it strikes.
+/// The kind of fault that a site injects when it fires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Effect {
-    /// A call fails at once.
+    /// The call fails immediately.
     Failure,
-    /// A call, its answer or background work is late.
+    /// A call, its response or a background task is delayed.
     Delay,
 }
 
-/// Resolves when the delay of a site is over.
+/// A future that resolves when an injected delay has elapsed.
 pub type Pause = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// Decides which sites strike.
+/// Decides which fault injection sites fire.
 pub trait Injector {
-    /// The delay, if `site` strikes now.
+    /// Returns the delay to inject if `site` should fire now, and `None` otherwise.
     fn strike(&self, site: &Site) -> Option<Pause>;
 }
 
@@ -105,14 +107,14 @@ thread_local! {
     static INJECTORS: RefCell<Vec<Weak<dyn Injector>>> = const { RefCell::new(Vec::new()) };
 }
 
-/// All sites of this build, in the order of their names.
+/// Returns all fault injection sites in this build, sorted by name.
 pub fn declared() -> Vec<Site> {
     let mut sites: Vec<_> = inventory::iter::<Site>.into_iter().copied().collect();
     sites.sort();
     sites
 }
 
-/// Asks `injector` at each site that this thread reaches, until the injector is dropped.
+/// Registers `injector` on this thread. Every site that the thread reaches consults it, until the injector is dropped.
 pub fn install(injector: Weak<dyn Injector>) {
     INJECTORS.with_borrow_mut(|injectors| {
         injectors.retain(|earlier| earlier.strong_count() > 0);
@@ -125,7 +127,7 @@ pub fn strike(site: &Site) -> Option<Pause> {
     INJECTORS.with_borrow(|injectors| injectors.iter().find_map(|injector| injector.upgrade()?.strike(site)))
 }
 
-/// Resolves to `value` after `pause`.
+/// Returns a boxed future that yields `value` once `pause` has elapsed.
 pub fn hold<'a, T: Send + 'a>(pause: Pause, value: T) -> Pin<Box<dyn Future<Output = T> + Send + 'a>> {
     Box::pin(async move {
         pause.await;

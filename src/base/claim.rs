@@ -1,8 +1,8 @@
-//! Claims: what a store takes its rows to be, at the moment when it acts on that. The simulator compares each one with
-//! its model at once, so a wrong read is found even if no client notices it.
+//! Read traces report which rows a store saw at the moment when it acted on them. The simulator immediately compares
+//! each trace with its model, so it detects a wrong read even if no client notices it.
 //!
-//! Unlike a [fact](crate::types::Fact) a claim is reported from where it is made, so no path can leave it out. A server
-//! has no listener, and builds no claim.
+//! Unlike a [trace event](crate::types::Fact), a read trace is reported directly where the read happens, so no code
+//! path can omit it. A production server has no listener, and never builds one.
 
 use std::cell::Cell;
 
@@ -10,45 +10,45 @@ use bytes::Bytes;
 
 use crate::types::{Epoch, KeyRange, ShardId};
 
-/// The state of a shard that a claim is about.
+/// The point in a shard's history at which a traced read happened.
 #[derive(Clone, Copy, Debug)]
 pub struct AsOf {
-    /// The shard.
+    /// The shard that was read.
     pub shard: ShardId,
-    /// Its epoch.
+    /// The shard's epoch at the time of the read.
     pub epoch: Epoch,
     /// The applied index of the replica.
     pub applied: u64,
 }
 
-/// A key as a read finds it.
+/// The state of a key as a read observed it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KeyState {
-    /// The version of its value, if it has one.
+    /// The version of the key's value, or `None` if the key has no value.
     pub version: Option<u64>,
-    /// Whether a transaction has locked it.
+    /// Whether a transaction holds a lock on the key.
     pub is_locked: bool,
 }
 
-/// A claim of one store.
+/// A report of the rows that a store saw when it acted on them. The simulator checks it against its model.
 #[derive(Clone, Debug)]
 pub enum Claim {
-    /// A read has found these rows in the range, and no others.
+    /// A read of the range found exactly these rows.
     Read(AsOf, KeyRange, Vec<(Bytes, KeyState)>),
-    /// A leader's walk has found a TTL or a lock at this key. [`Claim::Walked`] follows.
+    /// A leader's scan for TTLs and locks found one at this key. A [`Claim::Walked`] follows.
     Found(Bytes),
-    /// A leader has walked over the first keys of `rest`, or over all of them.
+    /// A leader finished one step of its scan for TTLs and locks. The step covered a prefix of `rest`, or all of it.
     Walked {
-        /// The shard.
+        /// The shard, epoch and applied index at which the scan step ran.
         as_of: AsOf,
         /// The term of the leader.
         term: u64,
-        /// The keys that were left before this step.
+        /// The range that remained to be scanned before this step.
         rest: KeyRange,
-        /// Whether the leader now takes it that it has found all TTLs and locks.
+        /// Whether the leader considers the scan complete, with all TTLs and locks found.
         is_done: bool,
     },
-    /// The store drops its remnant of these keys, since they are served elsewhere.
+    /// The store drops its orphaned rows in this range, because the keys are served elsewhere.
     Served(KeyRange),
 }
 
@@ -56,18 +56,18 @@ thread_local! {
     static LISTENER: Cell<Option<fn(Claim)>> = const { Cell::new(None) };
 }
 
-/// Passes each claim that this thread makes from now on to `listener`.
+/// Sets the `listener` that receives all subsequent read traces of this thread.
 pub fn report_to(listener: fn(Claim)) {
     LISTENER.set(Some(listener));
 }
 
-/// Whether this thread has a listener.
+/// Returns whether this thread has a listener for read traces.
 #[inline]
 pub fn is_heard() -> bool {
     LISTENER.get().is_some()
 }
 
-/// Makes a claim. `make` must read no disk, and runs only if there is a listener.
+/// Reports a read trace. `make` runs only if there is a listener, and must not read from disk.
 #[inline]
 pub fn report(make: impl FnOnce() -> Claim) {
     if let Some(listener) = LISTENER.get() {

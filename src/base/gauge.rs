@@ -1,14 +1,15 @@
-//! Counts that must return to zero once the clients have left, such as granted memory, places and waiters.
+//! Leak detection for the simulator. A gauge is a count that must return to zero once all clients have disconnected,
+//! such as reserved memory, permits and waiters.
 //!
-//! The simulator reads the product's own counters, so counting costs nothing extra. A server registers no gauge.
+//! Gauges read counters that the server maintains anyway, so they add no overhead. A production server registers none.
 
 use std::{cell::Cell, sync::Arc};
 
-/// A count of one node.
+/// A named count of resources in use on one node, which must be zero when the node is idle.
 pub struct Gauge {
-    /// The counted things, in the plural.
+    /// The name of the counted resource, in the plural.
     pub name: &'static str,
-    /// Reads the count. It is zero once its owner is dropped.
+    /// Returns the current count, or zero once the gauge's owner has been dropped.
     pub read: Box<dyn Fn() -> usize>,
 }
 
@@ -16,12 +17,12 @@ thread_local! {
     static LISTENER: Cell<Option<fn(Gauge)>> = const { Cell::new(None) };
 }
 
-/// Passes each gauge that this thread declares from now on to `listener`.
+/// Sets the `listener` that receives all gauges that this thread subsequently declares.
 pub fn report_to(listener: fn(Gauge)) {
     LISTENER.set(Some(listener));
 }
 
-/// Declares a count of `owner` that is zero in an idle node. The gauge does not keep its owner alive.
+/// Declares a gauge over `owner` that must read zero on an idle node. The gauge does not keep `owner` alive.
 pub fn gauge<T: 'static>(name: &'static str, owner: &Arc<T>, count: impl Fn(&T) -> usize + 'static) {
     if let Some(listener) = LISTENER.get() {
         let owner = Arc::downgrade(owner);

@@ -1,8 +1,8 @@
-//! Assertions that fail a simulated run at the first wrong state, and never end a real node.
+//! Assertions that fail a simulated run at the first invalid state, but never crash a production node.
 //!
-//! They are evaluated in every build, but only on a thread that is inside [`checked`]. Elsewhere each costs one load.
-//! A failure does not unwind, so it is safe in a destructor or under a lock, and no quarantine hides it. Where going on
-//! would damage data, use `assert!`.
+//! Invariants are compiled into every build, but only evaluated on a thread that is inside [`checked`]. Elsewhere each
+//! one costs a single load. A failure does not unwind, so it is safe in a destructor or under a lock, and cannot be
+//! masked by a replica quarantine. Use `assert!` instead where continuing would corrupt data.
 
 use std::{
     cell::{Cell, RefCell},
@@ -12,7 +12,7 @@ use std::{
 };
 
 /// Asserts a condition in simulations: `invariant!(sum == self.bytes, "{shard}: the queue has {sum} bytes")`. The
-/// condition must have no effect, and must read no disk and draw no random number.
+/// condition must have no side effects, and must not read from disk or draw a random number.
 #[macro_export]
 macro_rules! assert_invariant {
     ($condition:expr, $($message:tt)+) => {
@@ -26,6 +26,7 @@ macro_rules! assert_invariant {
 }
 pub use assert_invariant as invariant;
 
+/// The invariant failures collected during one call of [`checked`], at most one for each source location.
 struct Failures {
     places: BTreeSet<&'static Location<'static>>,
     messages: Vec<String>,
@@ -37,8 +38,11 @@ thread_local! {
     static FAILURES: RefCell<Option<Failures>> = const { RefCell::new(None) };
 }
 
-/// Does `work` with invariants evaluated, and returns the first failure of each, with its file and line. `report` gets
-/// the same failures as they occur. It may be called from a destructor, and must not call code that has invariants.
+/// Runs `work` with invariant checks enabled. Returns its result and the first failure of each invariant, with file and
+/// line.
+///
+/// `report` receives the same failures as they occur. It may be called from a destructor, and must not call code that
+/// checks invariants.
 pub fn checked<T>(report: impl Fn(&str) + 'static, work: impl FnOnce() -> T) -> (T, Vec<String>) {
     FAILURES.set(Some(Failures { places: BTreeSet::new(), messages: Vec::new(), report: Box::new(report) }));
     IS_CHECKED.set(true);
@@ -47,7 +51,7 @@ pub fn checked<T>(report: impl Fn(&str) + 'static, work: impl FnOnce() -> T) -> 
     (result, FAILURES.take().expect("calls are not nested").messages)
 }
 
-/// Whether this thread evaluates invariants. A recount of several statements asks this first.
+/// Returns whether this thread evaluates invariants. Use it to guard a check that needs several statements.
 #[inline]
 pub fn is_checked() -> bool {
     IS_CHECKED.get()

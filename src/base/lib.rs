@@ -1,6 +1,6 @@
-//! The values that all of MatrixKV shares: ids, messages, configuration and the interface to a disk.
+//! The types that all MatrixKV crates share: ids, messages, configuration and the disk interface.
 //!
-//! Programs depend on the crate `matrixkv`, which exports the items that later releases keep.
+//! Applications should depend on the crate `matrixkv` instead, which exports the stable API.
 
 pub mod backoff;
 pub mod buggify;

@@ -1,43 +1,43 @@
-//! The macros of `tracing`, with the targets that administrators filter by.
+//! Wrappers around the `tracing` macros that set the log targets which administrators filter by.
 //!
-//! `MATRIXKV_LOG` and the JSON field `target` name a module by its public path, such as `matrixkv::store`. By itself
-//! `tracing` would name the crate that has the module: `matrixkv_core::store`.
+//! `MATRIXKV_LOG` and the JSON field `target` identify a module by its public path, such as `matrixkv::store`. By
+//! default `tracing` would use the name of the internal crate instead: `matrixkv_core::store`.
 
 #[doc(hidden)]
 pub use tracing;
 
 const PUBLIC_CRATE: &[u8] = b"matrixkv";
 
-/// Logs an event at a level, under the public path of the calling module.
+/// Logs an event at the given level, with the public path of the calling module as its target.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! log_event {
     ($level:ident, $($event:tt)+) => {{
-        // `tracing` keeps the target in a static, so it must be a constant.
+        // `tracing` stores the target in a static, so the target must be a constant.
         const BYTES: [u8; $crate::log::target_len(module_path!())] = $crate::log::target(module_path!());
         $crate::log::tracing::$level!(target: $crate::log::as_str(&BYTES), $($event)+)
     }};
 }
 
-/// As `tracing::error!`.
+/// Logs like `tracing::error!`, with the public path of the calling module as the target.
 #[macro_export]
 macro_rules! log_error {
     ($($event:tt)+) => { $crate::log_event!(error, $($event)+) };
 }
 
-/// As `tracing::warn!`.
+/// Logs like `tracing::warn!`, with the public path of the calling module as the target.
 #[macro_export]
 macro_rules! log_warn {
     ($($event:tt)+) => { $crate::log_event!(warn, $($event)+) };
 }
 
-/// As `tracing::info!`.
+/// Logs like `tracing::info!`, with the public path of the calling module as the target.
 #[macro_export]
 macro_rules! log_info {
     ($($event:tt)+) => { $crate::log_event!(info, $($event)+) };
 }
 
-/// As `tracing::debug!`.
+/// Logs like `tracing::debug!`, with the public path of the calling module as the target.
 #[macro_export]
 macro_rules! log_debug {
     ($($event:tt)+) => { $crate::log_event!(debug, $($event)+) };
@@ -45,7 +45,7 @@ macro_rules! log_debug {
 
 pub use crate::{log_debug as debug, log_error as error, log_info as info, log_warn as warn};
 
-/// The part of a path behind its first name, such as `::store`.
+/// Strips the crate name from a module path, leaving a suffix such as `::store`.
 const fn from_separator(path: &[u8]) -> &[u8] {
     let mut rest = path;
     while let [first, others @ ..] = rest

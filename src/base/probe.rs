@@ -1,15 +1,16 @@
-//! Probes: rare situations, declared in one line where they occur. A check can only judge what a run reaches, so the
-//! simulator counts how often each probe was reached, and a sweep fails over one that never was.
+//! Probes are coverage marks for rare situations, declared in one line where the situation occurs. A checker can only
+//! verify what a run reaches, so the simulator counts the hits of each probe, and a sweep of seeds fails if a probe is
+//! never hit.
 //!
-//! A probe changes nothing and no node reads it. Counts are kept for one thread, since the simulator runs each seed on
-//! a thread of its own, and only after [`listen`]: in a server a probe costs one load, and its condition is not
-//! evaluated.
+//! A probe has no side effects, and no node reads it. Counts are thread-local, since the simulator runs each seed on
+//! its own thread, and are only kept after [`listen`]. In production a probe costs a single load, and its condition is
+//! not evaluated.
 //!
-//! A probe is known by its situation and its [`Area`]. No seed depends on the file or the line, so code can move while
-//! the trace hashes stay.
+//! A probe is identified by its description and its [`Area`]. No seed depends on the file or line, so moving code does
+//! not change trace hashes.
 //!
-//! Routes and commands are declared by the tables and enums that requests are dispatched on ([`probe_each`]), so a new
-//! one is a probe from its first day.
+//! The probes for HTTP routes and Redis commands are generated from the tables and enums that dispatch requests
+//! ([`probe_each`]), so a new route or command gets a probe automatically.
 
 use std::{
     cell::{Cell, RefCell},
@@ -21,8 +22,8 @@ use std::{
 #[doc(hidden)]
 pub use inventory::submit;
 
-/// Declares a situation that seeds must reach, in an [`Area`]: `probe!(Reads, "a read waits")`, or with a condition,
-/// `probe!(Reads, is_late, "a read waits")`.
+/// Declares a probe, which is a situation that some simulator seed must reach, in an [`Area`]:
+/// `probe!(Reads, "a read waits")`, or with a condition, `probe!(Reads, is_late, "a read waits")`.
 #[macro_export]
 macro_rules! declare_probe {
     ($area:ident, $situation:literal) => {
@@ -42,8 +43,8 @@ macro_rules! declare_probe {
 }
 pub use declare_probe as probe;
 
-/// Declares a situation for each member of a list, and counts that of one member if the condition holds:
-/// `probe_each!(is_served, "Redis serves", name, Name::iter())`. Members are written with `Display`.
+/// Declares one probe for each member of a list, and counts a hit for the given member if the condition holds:
+/// `probe_each!(is_served, "Redis serves", name, Name::iter())`. Members are formatted with `Display`.
 #[macro_export]
 macro_rules! declare_probes {
     ($condition:expr, $title:literal, $member:expr, $members:expr) => {{
@@ -60,87 +61,88 @@ macro_rules! declare_probes {
 }
 pub use declare_probes as probe_each;
 
-/// A declared situation.
+/// A coverage mark for a rare situation that the simulator must reach, as declared with `probe!`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Probe {
-    /// The situation in words, which are its name too. Probes are sorted by it.
+    /// The description of the situation, which also serves as the probe's name. Probes are sorted by it.
     pub situation: &'static str,
-    /// The part of the product that it belongs to.
+    /// The subsystem that the probe belongs to.
     pub area: Area,
-    /// The file that declares it, for reports only.
+    /// The source file that declares the probe. Only used in reports.
     pub file: &'static str,
-    /// The line in that file.
+    /// The source line that declares the probe.
     pub line: u32,
 }
 
-/// A part of the product. A family of seeds names the areas at whose probes it aims its faults.
+/// A subsystem that groups probes and fault injection sites. A simulator scenario lists the areas at whose probes it
+/// aims its faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Area {
-    /// Which nodes and data folders a cluster takes.
+    /// Fencing, which decides which nodes and data directories a cluster accepts.
     Admission,
     /// Backups, exports and restores.
     Backups,
     /// The Rust client.
     Client,
-    /// The turns and syncs of a store.
+    /// A store's driver iterations, commits and disk syncs.
     Commits,
-    /// Consistent snapshots of several shards.
+    /// Consistent snapshots across several shards.
     Cuts,
-    /// Values and entries that cannot be read.
+    /// Corrupt or unreadable values and log entries.
     Damage,
-    /// Requests that go around a broken link.
+    /// Requests that are relayed around a broken network link.
     Detours,
-    /// Full disks, and files that shrink.
+    /// Full disks, and shrinking files to reclaim space.
     DiskSpace,
-    /// The journal, the flushes and the files of the storage engine.
+    /// The storage engine's WAL, flushes and data files.
     Engine,
-    /// The layer for etcd's API.
+    /// The layer that implements etcd's API.
     Etcd,
-    /// How a cluster forms, and who succeeds a member of Prophet.
+    /// Cluster bootstrap, and the replacement of Prophet members.
     Founding,
-    /// Replicas that are added, removed and destroyed.
+    /// Adding, removing and destroying replicas.
     Membership,
-    /// Throttling, and work that is taken off the driver.
+    /// Throttling, and offloading work from the driver loop.
     Overload,
     /// Prophet's requests and scheduling.
     Prophet,
-    /// The routes of HTTP and the commands of Redis.
+    /// HTTP routes and Redis commands.
     Protocols,
-    /// Elections, replication and the log.
+    /// Raft elections, replication and the log.
     Raft,
     /// Deletions of key ranges.
     RangeDeletions,
     /// Reads and scans.
     Reads,
-    /// Recovery from a lost majority.
+    /// Recovery from the loss of a quorum.
     Recovery,
-    /// Damaged files that a node sets aside and replaces.
+    /// Quarantining corrupt data files, and refilling the node afterwards.
     Refills,
-    /// Client sessions, and writes that arrive twice.
+    /// Client sessions, and the deduplication of retried writes.
     Retries,
-    /// A request's way to its leader.
+    /// Routing a request to the shard's leader.
     Routing,
     /// Raft snapshots.
     Snapshots,
     /// Splits and merges of shards.
     SplitsAndMerges,
-    /// Locks and commits.
+    /// Transaction locks and commits.
     Transactions,
     /// Keys that expire.
     Ttls,
     /// Cluster versions and rolling upgrades.
     Upgrades,
-    /// Users and their rights.
+    /// Users and their permissions.
     Users,
     /// Watches of plain keys.
     Watches,
-    /// How a shard applies a write.
+    /// Applying writes to a shard's state machine.
     Writes,
 }
 
 inventory::collect!(Probe);
 
-/// The situations of one [`probe_each`].
+/// The group of probes that one [`probe_each`] declares.
 #[doc(hidden)]
 pub struct Family {
     pub file: &'static str,
@@ -159,7 +161,7 @@ impl Family {
     }
 }
 
-/// The name of a member's situation. Each name is allocated once and kept for ever.
+/// Returns the probe name for one member of a probe group. Names are interned, and never freed.
 #[cold]
 #[doc(hidden)]
 pub fn situation_of(title: &str, member: &dyn Display) -> &'static str {
@@ -174,7 +176,7 @@ pub fn situation_of(title: &str, member: &dyn Display) -> &'static str {
     name
 }
 
-/// How often each situation was reached.
+/// The number of hits of each probe, by name.
 pub type Counts = BTreeMap<&'static str, u64>;
 
 thread_local! {
@@ -183,7 +185,7 @@ thread_local! {
     static COUNTS: RefCell<Counts> = const { RefCell::new(BTreeMap::new()) };
 }
 
-/// All probes of this build, reached or not, in the order of their names.
+/// Returns all probes in this build, whether hit or not, sorted by name.
 pub fn declared() -> Vec<Probe> {
     let mut probes: Vec<_> = inventory::iter::<Probe>.into_iter().copied().collect();
     probes.extend(requests());
@@ -191,23 +193,24 @@ pub fn declared() -> Vec<Probe> {
     probes
 }
 
-/// The probes that stand for a route or a command.
+/// Returns the probes that represent an HTTP route or a Redis command.
 pub fn requests() -> Vec<Probe> {
     inventory::iter::<Family>.into_iter().flat_map(Family::probes).collect()
 }
 
-/// Counts the probes that this thread reaches from now on.
+/// Starts counting the probes that this thread hits.
 pub fn listen() {
     IS_LISTENING.set(true);
 }
 
-/// Calls `listener` with each situation that this thread counts from now on. It must not call the code that has probes.
+/// Sets a `listener` that is called with the name of each probe hit that this thread counts. The listener must not call
+/// code that contains probes.
 #[doc(hidden)]
 pub fn report_to(listener: fn(&'static str)) {
     LISTENER.set(listener);
 }
 
-/// Does `work` without counting its probes: a check that runs the product's code reaches nothing for the seed.
+/// Runs `work` without counting its probe hits. A checker that calls server code must not add to the seed's coverage.
 pub fn muted<T>(work: impl FnOnce() -> T) -> T {
     let was_listening = IS_LISTENING.replace(false);
     let result = work();
@@ -215,7 +218,7 @@ pub fn muted<T>(work: impl FnOnce() -> T) -> T {
     result
 }
 
-/// Takes out what this thread has reached since the last call.
+/// Returns and resets this thread's hit counts.
 pub fn take() -> Counts {
     COUNTS.take()
 }

@@ -1,16 +1,18 @@
-//! Fields that rows and messages gain after their release.
+//! Tagged fields, which let rows and messages gain fields after their format has been released.
 //!
-//! postcard writes fields by position, so a released type cannot simply get another one. A later field has a *tag*
-//! instead, and all tagged fields of a value follow its released bytes as a list of tags and values. A field that has
-//! its default is left out, and so is an empty list. So a value keeps its released bytes until code sets such a field,
-//! which it may do only in a cluster whose version has that field. The first such version is 17.
+//! postcard encodes fields by position, so a released type cannot simply get another field. A new field gets a *tag*
+//! instead, and all tagged fields of a value follow its released encoding as a list of tags and values. A field that
+//! has its default value is omitted, and so is an empty list. The encoding of a value therefore stays unchanged until
+//! code sets a tagged field, which it may only do once the cluster version supports that field. Tagged fields exist
+//! from cluster version 17.
 //!
-//! A reader refuses an even tag that it does not know, and skips an odd one. A skipped field is lost when the value is
-//! written again, so a field that replicas store or hash needs an even tag.
+//! A reader rejects an unknown even tag, and skips an unknown odd one. A skipped field is lost when the value is
+//! written back, so a field that replicas store or hash needs an even tag.
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-/// Implements [`Tagged`] for a struct. It names every field, so a new one does not compile until it has its place.
+/// Implements [`Tagged`] for a struct. The invocation must list every field, so a new field does not compile until it
+/// is declared as tagged or untagged.
 ///
 /// ```text
 /// tagged_fields!(User {
@@ -20,7 +22,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 /// });
 /// ```
 ///
-/// Neither a tag nor the value that stands for a missing field may ever change.
+/// Never change a tag, or the value that a missing field decodes to.
 #[macro_export]
 macro_rules! tagged_fields {
     ($type:ident { untagged: [$($untagged:ident),* $(,)?] $(, $tag:literal => $field:ident $(= $missing:expr)?)* $(,)? }) => {
@@ -49,18 +51,19 @@ macro_rules! tagged_fields {
     (@missing $missing:expr) => { $missing };
 }
 
-/// A struct that can gain fields. [`tagged_fields!`](crate::tagged_fields) implements it.
+/// A struct that can gain tagged fields without breaking its encoding. Implement it with
+/// [`tagged_fields!`](crate::tagged_fields).
 pub trait Tagged: Sized {
-    /// The value in which each tagged field is missing, and each other field has its default.
+    /// Returns a value in which every tagged field is missing, and every other field has its default.
     fn blank() -> Self;
 
-    /// The tagged fields that are in use.
+    /// Encodes the tagged fields that are set, and omits those that have their default.
     fn tagged_fields(&self) -> Fields;
 
-    /// Sets the field with this tag.
+    /// Decodes `value` into the field with the given tag.
     fn set_field(&mut self, tag: u32, value: &[u8]) -> Result<(), BadField>;
 
-    /// This value with the `fields` that have followed its released bytes.
+    /// Returns this value with the tagged `fields` that followed its released encoding filled in.
     fn with_fields(mut self, Fields(fields): Fields) -> Result<Self, BadField> {
         if !fields.is_sorted_by(|(one, _), (next, _)| one < next) {
             return Err(BadField::Order);
@@ -72,17 +75,17 @@ pub trait Tagged: Sized {
     }
 }
 
-/// Tags in ascending order, each with the postcard of its field.
+/// Encoded tagged fields: pairs of a tag and the field's postcard bytes, in ascending order of tags.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Fields(Vec<(u32, Vec<u8>)>);
 
 impl Fields {
-    /// Whether no tagged field is in use.
+    /// Returns whether no tagged field is set.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// These fields and another one, unless its `value` is the one that stands for a `missing` field.
+    /// Adds a field, unless its `value` equals `missing`, the value that an omitted field decodes to.
     pub fn with<T: PartialEq + Serialize>(mut self, tag: u32, value: &T, missing: &T) -> Fields {
         if value != missing {
             let place = self.0.partition_point(|(other, _)| *other < tag);
@@ -92,16 +95,16 @@ impl Fields {
     }
 }
 
-/// The reason why tagged fields cannot be read.
+/// An error in decoding tagged fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadField {
-    /// This build does not know the tag, and may not skip it.
+    /// The tag is unknown to this build, and is even, so it may not be skipped.
     #[error("the field with the tag {0} needs a newer build")]
     Unknown(u32),
-    /// The bytes are no value of the field's type.
+    /// The bytes of the field with this tag are not a valid value of its type.
     #[error("the field with the tag {0} cannot be decoded")]
     Malformed(u32),
-    /// A tag is repeated, or stands before a lower one.
+    /// A tag is repeated or out of order.
     #[error("the tags of the fields do not ascend")]
     Order,
 }

@@ -1,7 +1,8 @@
-//! Text as people save it: the one reader of configurations, rows, tokens, plans, profiles, targets and histories.
+//! The shared reader for user-supplied text files: configurations, rows, tokens, plans, profiles, targets and
+//! histories.
 //!
-//! It reads UTF-8, and UTF-16 with a byte order mark. Any other encoding is refused with the line, since a guess
-//! would change keys and values silently.
+//! The reader accepts UTF-8, and UTF-16 with a byte order mark. Any other encoding is rejected with a line number,
+//! since guessing the encoding could silently change keys and values.
 
 #![allow(clippy::disallowed_types, reason = "reads the files that a command line names, before there is an Env")]
 
@@ -13,21 +14,22 @@ use std::{
 
 use encoding_rs_io::DecodeReaderBytesBuilder;
 
-/// The byte order mark, once it is decoded.
+/// The Unicode byte order mark (BOM), as a decoded character.
 pub const MARK: char = '\u{feff}';
 
-/// The limit of a file that people write by hand.
+/// The maximum size of a hand-written file, such as a configuration.
 const SMALL_FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// The limit of a line. A value of 60 MiB fits, even if each of its bytes needs an escape.
+/// The maximum length of a line. A value of 60 MiB fits, even if every byte of it is escaped.
 const LINE_BYTES_MAX: usize = 256 << 20;
 
-/// The bytes of the file at `path`, or of standard input where that is `-`.
+/// Opens the file at `path` for reading, or standard input if `path` is `-`.
 pub fn open(path: &Path) -> io::Result<Box<dyn Read>> {
     Ok(if path == Path::new("-") { Box::new(io::stdin()) } else { Box::new(File::open(expand_home(path))?) })
 }
 
-/// As [`open`], but more than `bytes_max` are an error. A regular file gets it at once, and a pipe at that byte.
+/// Opens a file like [`open`], but fails if it is longer than `bytes_max`. A regular file fails immediately, and a pipe
+/// fails once the limit is exceeded.
 pub fn open_limited(path: &Path, bytes_max: u64) -> io::Result<impl Read + use<>> {
     if path != Path::new("-") && expand_home(path).metadata()?.len() > bytes_max {
         return Err(too_large(bytes_max));
@@ -35,6 +37,7 @@ pub fn open_limited(path: &Path, bytes_max: u64) -> io::Result<impl Read + use<>
     Ok(Limited { input: open(path)?, bytes: 0, bytes_max })
 }
 
+/// A reader that fails once more than `bytes_max` bytes have been read.
 struct Limited {
     input: Box<dyn Read>,
     bytes: u64,
@@ -53,17 +56,18 @@ fn too_large(bytes_max: u64) -> io::Error {
     io::Error::new(ErrorKind::FileTooLarge, format!("it is larger than the limit of {} MiB", bytes_max >> 20))
 }
 
-/// The text of a small file, such as a configuration or a token.
+/// Reads and decodes a small text file, such as a configuration or a token.
 pub fn read(path: &Path) -> io::Result<String> {
     read_limited(path, SMALL_FILE_BYTES_MAX)
 }
 
-/// The text of the file that [`open_limited`] opens, as [`decode`] gives it.
+/// Reads a text file of at most `bytes_max` bytes with [`open_limited`], and decodes it with [`decode`].
 pub fn read_limited(path: &Path, bytes_max: u64) -> io::Result<String> {
     decode(open_limited(path, bytes_max)?)
 }
 
-/// The whole text. CR and CRLF become LF. Marks go at the start of each line, where `cat` leaves those of its files.
+/// Decodes the whole input, converting CR and CRLF to LF. Byte order marks are stripped from the start of every line,
+/// since `cat` leaves them there when it joins files.
 pub fn decode(input: impl Read) -> io::Result<String> {
     let mut text = String::new();
     for line in lines(input) {
@@ -72,10 +76,10 @@ pub fn decode(input: impl Read) -> io::Result<String> {
     Ok(text)
 }
 
-/// The text in pieces that end behind each LF, one in memory at a time. Only the first mark is removed, and a CR
-/// stays: both may be part of a value.
+/// Returns the lines of the input, each including its LF, with only one line in memory at a time. CRs and all but the
+/// first byte order mark are preserved, since they may be part of a value.
 pub fn lines(input: impl Read) -> impl Iterator<Item = io::Result<String>> {
-    // Invalid UTF-8 passes as it is, so that it becomes an error and not a replacement character.
+    // Pass invalid UTF-8 through unchanged, so that it causes an error instead of a replacement character.
     let mut input = BufReader::new(DecodeReaderBytesBuilder::new().utf8_passthru(true).strip_bom(true).build(input));
     let numbered = (1..).map(move |number| read_line(&mut input, number));
     numbered.take_while(|line| !line.as_ref().is_ok_and(String::is_empty))
@@ -88,7 +92,7 @@ fn read_line(input: &mut impl BufRead, number: usize) -> io::Result<String> {
         let why = format!("line {number} is longer than the limit of {} MiB", LINE_BYTES_MAX >> 20);
         return Err(io::Error::new(ErrorKind::InvalidData, why));
     }
-    // UTF-16 without a mark is often valid UTF-8, and would give keys with a zero byte beside each letter.
+    // UTF-16 without a BOM is often valid UTF-8, and would produce keys with a zero byte next to each letter.
     if number == 1 && bytes.contains(&0) {
         return Err(not_text(number));
     }
@@ -103,16 +107,16 @@ fn not_text(line: usize) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, why)
 }
 
-/// `path` with the home folder in place of a leading `~`, which a shell leaves in `--cfg=~/x` and in files. A path that
-/// exists as it is written stays, so that data in a folder named `~` are not abandoned.
+/// Replaces a leading `~` in `path` with the home directory. A shell does not expand it in `--cfg=~/x` or inside files.
+/// A path that exists as written is returned unchanged, so that data in a directory named `~` are not abandoned.
 pub fn expand_home(path: &Path) -> PathBuf {
     let rest = path.strip_prefix("~").ok().filter(|_| !path.exists());
     let expanded = rest.and_then(|rest| Some(std::env::home_dir().filter(|home| home.is_dir())?.join(rest)));
     expanded.unwrap_or_else(|| path.to_owned())
 }
 
-/// A sentence about the first character of `line` that looks like ASCII and is none. Word processors and web pages
-/// leave them in copied text, and a parser's error then points at something that seems right.
+/// Returns an error hint about the first non-ASCII character in `line` that looks like an ASCII one. Word processors
+/// and web pages leave such characters in copied text, and a parser error then points at something that looks correct.
 pub fn lookalike(line: &str) -> Option<String> {
     line.chars().filter(|letter| !letter.is_ascii()).find_map(|letter| {
         let (name, remedy) = match letter {
@@ -128,22 +132,22 @@ pub fn lookalike(line: &str) -> Option<String> {
     })
 }
 
-/// `text` with an escape for each control character, so that a terminal shows it and does not obey it.
+/// Escapes all control characters in `text`, so that a terminal displays them instead of interpreting them.
 pub fn printable(text: &str) -> String {
     let text = replace_controls(text, |control| control.escape_debug().to_string());
-    // These reverse the order in which the rest of a line is shown.
+    // Bidirectional control characters can reverse the display order of the rest of the line.
     let is_direction = |letter: char| matches!(letter, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     let escape = |letter: char| if is_direction(letter) { letter.escape_unicode().to_string() } else { letter.into() };
     if text.contains(is_direction) { text.chars().map(escape).collect() } else { text }
 }
 
-/// As [`printable`], for a whole message, which keeps its line ends and TABs.
+/// Escapes a multi-line message like [`printable`], but preserves its newlines and tabs.
 pub fn printable_lines(text: &str) -> String {
     let line = |line: &str| Vec::from_iter(line.split('\t').map(printable)).join("\t");
     Vec::from_iter(text.split('\n').map(line)).join("\n")
 }
 
-/// `text` with the result of `escape` in place of each control character.
+/// Replaces each control character in `text` with the result of `escape`.
 pub fn replace_controls(text: &str, escape: impl Fn(char) -> String) -> String {
     let mut replaced = String::with_capacity(text.len());
     for letter in text.chars() {
@@ -168,7 +172,7 @@ mod tests {
 
     #[test]
     fn each_encoding_and_line_end_gives_the_same_text() {
-        // U+4E0A and U+0A15 have the byte of a line feed.
+        // In UTF-16, U+4E0A and U+0A15 contain the byte of a line feed.
         for text in ["ключ\tзначение\n", "a = 1\n\nb = \"上ਕ🦀\"\nc", &"a long file\n".repeat(1000)] {
             for (mark, end) in ["", "\u{feff}"].into_iter().flat_map(|mark| ["\n", "\r\n", "\r"].map(|end| (mark, end)))
             {

@@ -1,10 +1,12 @@
-//! Thresholds: sizes and counts at which the code takes another path, such as the rows of one turn or the bytes of one
-//! page. A simulated cluster is far too small to reach their real values, so some seeds make them tiny.
+//! Thresholds are sizes and counts at which the code takes a different path, such as the rows processed in one turn or
+//! the bytes in one page. A simulated cluster is far too small to reach the production values, so some seeds override
+//! them with tiny ones.
 //!
-//! A server always has the usual values. A limit that users can see is a setting or a plain constant, not a threshold.
+//! A production server always uses the default values. A limit that is visible to users must be a setting or a plain
+//! constant, not a threshold.
 //!
-//! Values are set for one thread, since the simulator runs each seed on a thread of its own. Give a new threshold a row
-//! in `sim/src/knobs/thresholds.rs`.
+//! Overrides are thread-local, since the simulator runs each seed on its own thread. Add a row for each new threshold
+//! to `sim/src/knobs/thresholds.rs`.
 
 use std::{
     cell::{Cell, RefCell},
@@ -12,7 +14,8 @@ use std::{
     marker::PhantomData,
 };
 
-/// Declares a threshold with its name in plans: `const PAGE_ROWS: Threshold<u32> = threshold!("page-rows", 1000);`.
+/// Declares a threshold, with the name by which simulator plans override it:
+/// `const PAGE_ROWS: Threshold<u32> = threshold!("page-rows", 1000);`.
 #[macro_export]
 macro_rules! declare_threshold {
     ($name:literal, $usual:expr) => {{
@@ -22,18 +25,18 @@ macro_rules! declare_threshold {
 }
 pub use declare_threshold as threshold;
 
-/// The name and the usual value of a threshold.
+/// The name and the default value of a threshold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Declared {
-    /// Its name in plans.
+    /// The name by which simulator plans override the threshold.
     pub name: &'static str,
-    /// Its value in a server.
+    /// The default value, which a production server always uses.
     pub usual: u64,
 }
 
 inventory::collect!(Declared);
 
-/// A threshold whose value is a `T`.
+/// A size or count of type `T` that is constant in production, but that the simulator can override.
 pub struct Threshold<T>(Declared, PhantomData<T>);
 
 thread_local! {
@@ -47,7 +50,7 @@ impl<T: TryFrom<u64>> Threshold<T> {
         Threshold(declared, PhantomData)
     }
 
-    /// Its value on this thread.
+    /// Returns this thread's override of the threshold, or else its default value.
     #[inline]
     pub fn get(self) -> T {
         let value = if IS_ANY_SET.get() { value_here(self.0.name, self.0.usual) } else { self.0.usual };
@@ -60,15 +63,15 @@ fn value_here(name: &str, usual: u64) -> u64 {
     VALUES.with_borrow(|values| values.get(name).copied()).unwrap_or(usual)
 }
 
-/// All thresholds of this build, by name.
+/// Returns all thresholds in this build, sorted by name.
 pub fn declared() -> Vec<Declared> {
     let mut all: Vec<_> = inventory::iter::<Declared>.into_iter().copied().collect();
     all.sort();
     all
 }
 
-/// Gives thresholds other values on this thread, in place of earlier ones. Call it before a run, since all replicas
-/// must apply their entries by the same values.
+/// Overrides thresholds on this thread, replacing all earlier overrides. Call it before a run starts, since all
+/// replicas must apply their entries with the same values.
 pub fn set(values: BTreeMap<String, u64>) {
     IS_ANY_SET.set(!values.is_empty());
     VALUES.set(values);

@@ -1,4 +1,4 @@
-//! A disk in memory that loses nothing: what the stories need of one.
+//! A minimal in-memory disk that never loses writes, for use in stories (scripted tests).
 
 use std::{
     collections::BTreeMap,
@@ -12,7 +12,7 @@ use super::{Disk, File, Lock, Space};
 
 type Content = Arc<Mutex<Vec<u8>>>;
 
-/// Files by their paths. Clones share them.
+/// An in-memory disk that maps paths to file contents. Clones share the same files.
 #[derive(Clone, Default)]
 pub struct MemoryDisk(Arc<Mutex<BTreeMap<PathBuf, Content>>>);
 

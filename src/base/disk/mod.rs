@@ -1,5 +1,5 @@
-//! Folders and files. These calls block. A real node makes them on a thread for that (see [`Disk::offload`]); in the
-//! simulator they take no real time.
+//! The interface to directories and files. All calls block, so a real node makes them on a separate thread (see
+//! [`Disk::offload`]). In the simulator they take no real time.
 
 mod memory;
 
@@ -7,17 +7,17 @@ use std::{fmt::Debug, future::Future, io, path::Path, sync::Arc};
 
 pub use memory::MemoryDisk;
 
-/// Ends the text of each error that says that stored bytes are wrong. Code decides by [`ReadFault`].
+/// The suffix of every error message that reports corrupt data. Code must branch on [`ReadFault`], not on this text.
 #[doc(hidden)]
 pub const DAMAGED: &str = "the disk is damaged";
 
-/// The reason why a file has not given the bytes that were written to it.
+/// The reason why a read did not return the bytes that were written to the file.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ReadFault {
-    /// It has other bytes, or ends before them. Only this proves damage.
+    /// The file contains different bytes, or is truncated. Only this fault proves corruption.
     WrongBytes,
-    /// The disk reports an error (`EIO`). That may be a bad sector, or a network volume that reconnects.
+    /// The disk reported an I/O error (`EIO`). The cause may be a bad sector, or a network volume that is reconnecting.
     Unreadable,
 }
 
@@ -26,7 +26,8 @@ pub enum ReadFault {
 #[error("{0}")]
 struct Unreadable(String);
 
-/// The error for a block that is needed, and has only zeros, as its checksum has. No check of all blocks can find it.
+/// The error for a required block that contains only zeros, including its checksum. A scrub of all blocks cannot detect
+/// this corruption, because the block looks as if it was never written.
 #[doc(hidden)]
 #[derive(Debug, thiserror::Error)]
 #[error("{0}: {DAMAGED}")]
@@ -39,7 +40,7 @@ impl From<Zeroed> for io::Error {
 }
 
 impl ReadFault {
-    /// The fault behind `error`; `None` for other errors, such as a full disk.
+    /// Classifies `error` as a read fault. Returns `None` for other errors, such as a full disk.
     pub fn of(error: &io::Error) -> Option<ReadFault> {
         match error.kind() {
             io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => Some(ReadFault::WrongBytes),
@@ -47,7 +48,7 @@ impl ReadFault {
         }
     }
 
-    /// An error with this fault.
+    /// Creates an I/O error that carries this fault and the given message.
     pub fn error(self, why: String) -> io::Error {
         match self {
             ReadFault::WrongBytes => io::Error::new(io::ErrorKind::InvalidData, format!("{why}: {DAMAGED}")),
@@ -56,41 +57,41 @@ impl ReadFault {
     }
 }
 
-/// Holds a lock until it is dropped.
+/// A guard that holds a file lock until it is dropped.
 pub trait Lock: Send + Sync + 'static {}
 
-/// Holds a lock until its last clone is dropped.
+/// A guard that holds a file lock until its last clone is dropped.
 #[derive(Clone)]
 pub struct SharedLock {
     _lock: Arc<dyn Lock>,
 }
 
 impl SharedLock {
-    /// Shares `lock`.
+    /// Wraps `lock` so that it can be cloned.
     pub fn new(lock: Box<dyn Lock>) -> Self {
         SharedLock { _lock: lock.into() }
     }
 }
 
-/// The size of a disk in bytes.
+/// The capacity and free space of a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Space {
-    /// All bytes.
+    /// The total size in bytes.
     pub capacity: u64,
-    /// Free bytes.
+    /// The free space in bytes.
     pub available: u64,
 }
 
-/// A disk.
+/// The file system operations that a node needs, backed by a real or a simulated disk.
 pub trait Disk: Clone + Send + Sync + 'static {
     /// An open file.
     type File: File;
 
-    /// Creates the folder and those above it.
+    /// Creates a directory and any missing parents.
     fn create_dir(&self, folder: &Path) -> io::Result<()>;
 
-    /// As [`Self::create_dir`], and takes all rights to the folder from other users. A folder with a name in it that is
-    /// not `is_own` keeps its rights, since others may need it.
+    /// Creates a directory like [`Self::create_dir`], and revokes other users' permissions on it. A directory with an
+    /// entry for which `is_own` is false keeps its permissions, since other programs may need it.
     fn create_private_dir(&self, folder: &Path, is_own: impl Fn(&str) -> bool) -> io::Result<()> {
         self.create_dir(folder)?;
         if self.list(folder)?.iter().all(|name| is_own(name) || name == "lost+found") {
@@ -99,67 +100,67 @@ pub trait Disk: Clone + Send + Sync + 'static {
         Ok(())
     }
 
-    /// Takes all rights to a file or folder from other users, where the disk has such rights.
+    /// Revokes other users' permissions on a file or directory, if the disk supports permissions.
     fn make_private(&self, _path: &Path) {}
 
-    /// A number that tells this very folder from each copy of it, on any machine. It may change when the machine boots.
-    /// `None` where the disk cannot tell.
+    /// Returns a number that distinguishes this directory from any copy of it, on any machine. The number may change
+    /// when the machine reboots. Returns `None` if the disk cannot provide one.
     #[doc(hidden)]
     fn fingerprint(&self, _folder: &Path) -> Option<u64> {
         None
     }
 
-    /// Opens a file that exists, to read and write.
+    /// Opens an existing file for reading and writing.
     fn open(&self, path: &Path) -> io::Result<Self::File>;
 
-    /// All bytes of a file, which may be one that cannot be written.
+    /// Reads a whole file, which may be read-only.
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
         let file = self.open(path)?;
         let mut bytes = vec![0; file.len()? as usize];
         file.read_at(0, &mut bytes).map(|()| bytes)
     }
 
-    /// As [`Self::read`], for so many `bytes` from `offset` on; fewer if the file ends before.
+    /// Reads up to `bytes` bytes at `offset` from a file, which may be read-only. Returns fewer at the end of the file.
     fn read_part(&self, path: &Path, offset: u64, bytes: usize) -> io::Result<Vec<u8>> {
         let file = self.open(path)?;
         let mut part = vec![0; file.len()?.saturating_sub(offset).min(bytes as u64) as usize];
         file.read_at(offset, &mut part).map(|()| part)
     }
 
-    /// Creates an empty file, in place of an older one with that name.
+    /// Creates an empty file, replacing any existing file with that name.
     fn create(&self, path: &Path) -> io::Result<Self::File>;
 
-    /// Lets overwrites of this file take no new space, where a copy-on-write file system offers that. The file must not
-    /// be open, since it may be replaced with a durable copy.
+    /// Disables copy-on-write for a file if the file system supports that, so that overwrites need no new space. The
+    /// file must not be open, since it may be replaced with a durable copy.
     fn disable_copy_on_write(&self, _path: &Path) -> io::Result<()> {
         Ok(())
     }
 
-    /// Renames a file, in place of an older one with the new name. Durable after [`Self::sync_dir`].
+    /// Renames a file, replacing any existing file at `to`. The rename is durable after [`Self::sync_dir`].
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 
-    /// Removes a file. Durable after [`Self::sync_dir`].
+    /// Removes a file. The removal is durable after [`Self::sync_dir`].
     fn remove(&self, path: &Path) -> io::Result<()>;
 
-    /// The names in a folder, ascending.
+    /// Returns the names of a directory's entries, in ascending order.
     fn list(&self, folder: &Path) -> io::Result<Vec<String>>;
 
-    /// Makes the names in a folder durable.
+    /// Makes a directory's entries durable.
     fn sync_dir(&self, folder: &Path) -> io::Result<()>;
 
-    /// The size of the disk with `folder`.
+    /// Returns the capacity and free space of the disk that holds the directory.
     fn space(&self, folder: &Path) -> io::Result<Space>;
 
-    /// Locks `path` for this process; `WouldBlock` if another one has it.
+    /// Locks `path` for this process. Fails with `WouldBlock` if another process holds the lock.
     fn lock(&self, path: &Path) -> io::Result<Box<dyn Lock>>;
 
-    /// Runs blocking work without holding up other tasks. In the simulator it takes virtual time.
+    /// Runs blocking work without stalling other tasks. In the simulator the work takes virtual time.
     fn offload<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> impl Future<Output = T> + Send + 'static;
 
-    /// As [`Self::offload`], for one of many short reads. It may have to wait for others.
+    /// Runs one of many short blocking reads, like [`Self::offload`]. The read may be queued behind other reads.
     fn offload_read<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -167,8 +168,8 @@ pub trait Disk: Clone + Send + Sync + 'static {
         self.offload(work)
     }
 
-    /// As [`Self::offload`], for work without a sync. A real node runs it on the caller's thread, since waking another
-    /// one takes longer.
+    /// Runs short blocking work that does not sync. Unlike [`Self::offload`], a real node runs it on the caller's
+    /// thread, since waking another thread would take longer.
     fn run_briefly<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -177,34 +178,35 @@ pub trait Disk: Clone + Send + Sync + 'static {
     }
 }
 
-/// A file, read and written at offsets.
+/// A file with positional reads and writes.
 pub trait File: Debug + Send + Sync + 'static {
-    /// Its length in bytes.
+    /// Returns the file's length in bytes.
     fn len(&self) -> io::Result<u64>;
 
-    /// Bytes that it takes on the disk. Parts that were never written take none.
+    /// Returns the bytes that the file occupies on disk. Holes that were never written do not count.
     fn occupied(&self) -> io::Result<u64>;
 
-    /// Whether it is empty.
+    /// Returns whether the file is empty.
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
     }
 
-    /// Fills `out` from `offset`; a [`ReadFault`] if the file ends before, or at a bad sector.
+    /// Fills `out` with the bytes at `offset`. Fails with a [`ReadFault`] if the file is too short or has a bad sector.
     fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()>;
 
-    /// As [`Self::read_at`], unless it would wait for the disk. Says whether it has read.
+    /// Reads like [`Self::read_at`], unless that would wait for the disk. Returns whether the read was done.
     fn read_cached_at(&self, offset: u64, out: &mut [u8]) -> io::Result<bool> {
         self.read_at(offset, out).map(|()| true)
     }
 
-    /// Lets the system begin to read these bytes into its cache, and does not wait for them. It is only advice.
+    /// Advises the operating system to prefetch this range into its cache. Does not wait for the read.
     fn read_ahead(&self, _offset: u64, _bytes: u64) {}
 
-    /// It will be read and written in small pieces at any places, so the system should not read ahead.
+    /// Advises the operating system that the file gets small random reads and writes, so it should not read ahead.
     fn expect_scattered_use(&self) {}
 
-    /// Gives the space of these bytes back to the disk, where it can take it. They may read as zeros afterwards.
+    /// Returns the space of this range to the file system, if that is supported. The range may read as zeros
+    /// afterwards.
     fn discard(&self, _offset: u64, _bytes: u64) -> io::Result<()> {
         Ok(())
     }
@@ -215,6 +217,6 @@ pub trait File: Debug + Send + Sync + 'static {
     /// Truncates the file, or extends it with zeros.
     fn set_len(&self, len: u64) -> io::Result<()>;
 
-    /// Makes the content durable.
+    /// Makes the file's contents durable.
     fn sync(&self) -> io::Result<()>;
 }
