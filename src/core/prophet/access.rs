@@ -1,15 +1,16 @@
-//! The leader's rules that keep users from being bypassed.
+//! Rules that the leader enforces so that user authentication cannot be bypassed.
 //!
-//! Without TLS, whoever reaches the ports between nodes can act as a node, and a node decides alone whether it checks
-//! tokens. So unless [`ProphetConfig::trusts_peers`](super::ProphetConfig::trusts_peers) is set, a cluster may get users
-//! or further nodes, but not both. Removing the last user would open all keys, so that is refused too. A restore is
-//! exempt from both rules, through [`User::RESTORER`].
+//! Without TLS, anyone who can reach the inter-node ports can act as a node, and each node decides for itself whether
+//! to check tokens. So unless [`ProphetConfig::trusts_peers`](super::ProphetConfig::trusts_peers) is set, a cluster may
+//! add users or more nodes, but not both. Removing the last user would make all keys public, so that is rejected too. A
+//! restore is exempt from both rules, through [`User::RESTORER`].
 //!
-//! The rules are checked before a command is proposed, because released commands must keep their effect. A check is only
-//! valid if no conflicting command is in the log and not yet applied, so the leader postpones a request until then.
+//! The rules are checked before proposing rather than on apply, because commands from released builds must keep their
+//! effect. A check is valid only if the log has no conflicting unapplied command, so the leader postpones the request
+//! until that holds.
 //!
 //! Invariants:
-//! - of a first user and an unknown node that are requested together, at most one is accepted (workload `users`);
+//! - of concurrent requests for a first user and for an unknown node, at most one is accepted (workload `users`);
 //! - the first administrator never replaces a user (test `the_first_administrator_is_added_once_and_replaces_nobody`).
 
 use std::collections::BTreeSet;
@@ -25,15 +26,15 @@ use crate::{
 const REMEDIES: &str = "Start all nodes with --secret, or set security.trusted-networks on all nodes if only they can \
                         reach the ports between nodes";
 
-/// The leader's decision about a node that asks to join or to register.
+/// The leader's decision on a node's request to join Prophet or to register a store.
 pub(super) enum Entry {
     Allowed,
-    /// The cluster may be getting its first user.
+    /// The node must retry, because the cluster may be adding its first user.
     Later,
     Refused(String),
 }
 
-/// The data directories of all stores in use, and of all members.
+/// Returns the data directories of all members, and of all stores that are not lost or removed.
 fn nodes(meta: &MetaMachine) -> BTreeSet<NodeToken> {
     let stores = meta.stores().values().filter(|store| !store.state.is_gone()).map(|store| store.node);
     stores.chain(meta.members().into_iter().map(|member| member.node)).collect()
@@ -59,7 +60,7 @@ impl Prophet {
         Entry::Allowed
     }
 
-    /// `None` if the answer follows when the change is decided.
+    /// Adds or replaces a user. Returns `None` if the response is deferred until the proposal completes.
     pub(super) fn put_user(&mut self, ticket: Ticket, user: User) -> Option<ProphetReply> {
         let meta = self.meta()?;
         if user.prefixes_apply && meta.version() < ClusterVersion::SAFE_DEFAULTS {
@@ -82,11 +83,12 @@ impl Prophet {
         self.change_users(ticket, &Command::PutUser(user))
     }
 
-    /// `None` if the answer follows when the change is decided.
+    /// Removes a user. Returns `None` if the response is deferred until the proposal completes.
     pub(super) fn remove_user(&mut self, ticket: Ticket, name: String) -> Option<ProphetReply> {
         let users = self.meta()?.users();
-        // A restore that fails early must remove its user, whose token nobody has. With a first administrator it needs
-        // no such user, and an empty list would bring the token of the secret back after its rotation.
+        // A restore that fails early must be able to remove its temporary user, whose token nobody has. The exception
+        // does not apply if a first administrator is configured: the restore then needs no such user, and an empty user
+        // list would bring back the secret's token after it was rotated.
         if name != User::RESTORER || self.config.first_admin.is_some() {
             let pending = self.pending_user_changes();
             if !self.group.has_applied_own_term() || pending > 0 && users.len() <= pending + 1 {

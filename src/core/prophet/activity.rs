@@ -1,4 +1,4 @@
-//! The use of shards as Prophet's leader knows it, and the merges that follow from it.
+//! The leader's in-memory state about request rates per shard and about merges in progress.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -9,34 +9,35 @@ use crate::{
     wire::{Activity, BoundaryOrder, HotKey},
 };
 
-/// Hot keys in one answer.
+/// Maximum number of hot keys in one response.
 const HOT_KEYS_MAX: usize = 16;
 
-/// The requests of a cluster.
+/// Request rates across the cluster, estimated from the key samples that stores report.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Traffic {
-    /// The last report of each store that has samples, and its time.
+    /// The latest report of each store that has samples, with its arrival time.
     pub reports: BTreeMap<StoreId, (Activity, Instant)>,
     pub next_round: Instant,
-    /// The requests a second of the busy shards.
+    /// Requests per second of each busy shard.
     pub busy: BTreeMap<ShardId, f64>,
-    /// When shards were busy last.
+    /// When each shard was last busy.
     pub busy_at: BTreeMap<ShardId, Instant>,
-    /// The shards over `split-load` that a boundary may divide.
+    /// The candidate split key of each shard whose request rate exceeds `split-load`.
     pub hot: BTreeMap<ShardId, Candidate>,
     pub hot_keys: Vec<HotKey>,
-    /// The splits that wait for the next report of their leader's store.
+    /// Split orders that will be sent in response to the next report from the shard leader's store.
     pub splits: Vec<BoundaryOrder>,
 }
 
-/// A boundary that has divided the past requests of a shard, and has yet to divide later ones.
+/// A candidate split key. The key divided a shard's past requests evenly, and must also divide later ones before it is
+/// used.
 #[derive(Clone, Debug)]
 pub(super) struct Candidate {
     pub key: Bytes,
-    /// The version of the shard's range.
+    /// The shard's epoch version when the key was chosen.
     pub version: u64,
     pub chosen_at: Instant,
-    /// The rounds over `split-load` since then, including that one.
+    /// Consecutive rounds in which the shard exceeded `split-load`, including the round that chose the key.
     pub rounds: u32,
 }
 
@@ -45,7 +46,7 @@ impl Traffic {
         self.busy.contains_key(&shard)
     }
 
-    /// The time since the shard was busy.
+    /// Returns the time since the shard was last busy, or `Duration::MAX` if there is no record of that.
     pub fn calm_for(&self, shard: ShardId, now: Instant) -> Duration {
         self.busy_at.get(&shard).map_or(Duration::MAX, |at| now.since(*at))
     }
@@ -54,7 +55,7 @@ impl Traffic {
         self.hot_keys.iter().take(HOT_KEYS_MAX).cloned().collect()
     }
 
-    /// The requests a second of each sampled key, by shard.
+    /// Returns the estimated requests per second of each sampled key, grouped by shard.
     pub fn rates(&self) -> BTreeMap<ShardId, BTreeMap<Bytes, f64>> {
         let mut rates = BTreeMap::<ShardId, BTreeMap<Bytes, f64>>::new();
         for (report, _) in self.reports.values() {
@@ -65,8 +66,8 @@ impl Traffic {
         rates
     }
 
-    /// The part of the shard's requests that the less busy side of `candidate` has got since it was chosen, from 0 to
-    /// a half. `None` until such requests are reported.
+    /// Returns the fraction (0 to 0.5) of the shard's requests that fell on the less busy side of `candidate` since it
+    /// was chosen. Returns `None` until such requests are reported.
     pub fn smaller_part(&self, shard: ShardId, candidate: &Candidate) -> Option<f64> {
         let mut left = 0.0_f64;
         let mut right = 0.0;
@@ -80,24 +81,25 @@ impl Traffic {
     }
 }
 
-/// The requests a second that each sample of the report stands for.
+/// Returns the requests per second that one sample of the report represents.
 fn rate_of_sample(Activity { window, requests, samples, .. }: &Activity) -> f64 {
     *requests as f64 / window.as_secs_f64().max(0.001) / samples.len() as f64
 }
 
-/// The merges that this leader knows of.
+/// The merges that this leader is tracking.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Merges {
-    /// Both shards of each order, with the right one and the time.
+    /// Maps both shards of each ordered merge to the right-hand shard and the time of the order.
     pub ordered: BTreeMap<ShardId, (ShardId, Instant)>,
-    /// The shards that this leader has proposed to drop.
+    /// The merged shards that this leader has proposed to drop from the metadata, with the time of the proposal.
     pub dropping: BTreeMap<ShardId, Instant>,
-    /// Dropped shards that still have a leader: their keys, and the time of its last heartbeat.
+    /// Dropped shards that still have a leader, with their key range and the time of their last heartbeat.
     pub offered: BTreeMap<ShardId, (KeyRange, Instant)>,
 }
 
 impl Merges {
-    /// Whether a dropped shard has offered some of these keys to its neighbour since that time.
+    /// Whether a dropped shard that overlaps `range` has sent a heartbeat since `since`. Such a shard is still offering
+    /// its keys to its neighbour.
     pub fn is_offered(&self, range: &KeyRange, since: Instant) -> bool {
         self.offered.values().any(|(own, heard)| *heard >= since && own.overlaps(range))
     }

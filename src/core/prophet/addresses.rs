@@ -1,19 +1,20 @@
-//! The addresses of Prophet's members.
+//! Tracks the addresses of Prophet's members.
 //!
-//! Each raft message carries its sender's addresses, and the receiver uses the latest ones. The leader writes changes
-//! into the metadata. A member that knows no leader also calls the addresses of `join`: otherwise members that all
-//! moved at once would never find each other.
+//! Each raft message carries its sender's addresses, and the receiver uses the latest ones. The leader persists changes
+//! in the metadata. A member that knows no leader also announces itself to the `join` addresses. Otherwise, members
+//! that all changed their addresses at the same time would never find each other.
 
 use std::collections::BTreeMap;
 
 use super::{Command, Prophet, Send, Waiting};
 use crate::{planted, probe::probe, types::ReplicaId, wire::MemberInfo};
 
-/// Members whose addresses are remembered from their messages.
+/// Maximum number of members whose addresses are cached from their messages.
 const HEARD_MAX: usize = 16;
 
-/// Addresses from messages that the metadata lack: the member moved, or joined after this member's data. Each has the
-/// metadata's entry at that time beside it. Once that entry has changed, it is the newer one.
+/// Member addresses learned from messages and not yet in the local metadata, because the member moved or joined
+/// recently. Each is paired with the member's metadata entry at that time. Once that entry changes, the metadata is
+/// newer and takes precedence.
 pub(super) type Heard = BTreeMap<ReplicaId, (MemberInfo, Option<MemberInfo>)>;
 
 impl Prophet {
@@ -29,7 +30,7 @@ impl Prophet {
         self.heard.insert(now.id, (now, known));
     }
 
-    /// A member with its latest addresses.
+    /// Returns the member `id` with its latest known addresses.
     pub(super) fn member(&self, id: ReplicaId) -> Option<&MemberInfo> {
         let known = self.meta().and_then(|meta| meta.member(id));
         let heard = self.heard.get(&id).filter(|(_, before)| before.as_ref() == known);
@@ -37,7 +38,7 @@ impl Prophet {
         heard.map(|(now, _)| now).or(known)
     }
 
-    /// This member with its latest addresses; `None` before it has data.
+    /// Returns this member with its configured addresses, or `None` if it has no metadata entry yet.
     pub(super) fn own_info(&self) -> Option<MemberInfo> {
         let mut own = self.meta()?.member(self.group.replica())?.clone();
         if let Some(addresses) = self.config.addresses.clone() {
@@ -46,7 +47,7 @@ impl Prophet {
         Some(own)
     }
 
-    /// The leader writes the addresses of members that have moved, one at a time.
+    /// Proposes the new addresses of a member that has moved, one member per call. Runs on the leader.
     pub(super) fn save_addresses(&mut self) {
         let (own, members) = (self.own_info(), self.meta().map(|meta| meta.members()).unwrap_or_default());
         let moved = members.into_iter().find_map(|known| {
@@ -60,7 +61,7 @@ impl Prophet {
         }
     }
 
-    /// Calls the other members, once in an election time-out without a leader.
+    /// Announces this member's addresses to the `join` addresses, once per election timeout while it knows no leader.
     pub(super) fn call_members(&mut self) {
         let is_time = self.ticks.is_multiple_of(self.config.group.election_ticks as u64);
         if !is_time || !self.group.status().leader.is_none() {
@@ -75,9 +76,10 @@ impl Prophet {
         self.next_ready.send_before_commit.extend(calls);
     }
 
-    /// A member knows no leader. The leader calls it back, so a follower forwards this once.
+    /// Handles an address announcement from a member that knows no leader. A follower forwards it once, so that the
+    /// leader can contact that member.
     pub(super) fn called(&mut self, from: Box<MemberInfo>, is_passed_on: bool) {
-        // A learner asks for no votes, so these calls are all that the others hear of it.
+        // A learner sends no vote requests, so its announcements are the only chance to tell it that it was removed.
         let removed = self.meta().and_then(|meta| meta.removed_member(from.id));
         if removed.is_some_and(|removed| removed.node == from.node) {
             return self.notify_removed(from.peer_address, from.id);

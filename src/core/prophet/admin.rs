@@ -1,5 +1,5 @@
-//! Commands of administrators. A command that makes no sense is refused with the reason and changes nothing. Otherwise
-//! it begins, and the administrator watches its effect.
+//! Administrative commands. An invalid command is rejected with a reason and changes nothing. A valid one is started,
+//! and the administrator monitors its progress.
 
 use super::{
     Command, Prophet, Ticket, checker::OperatorDraft, cluster::Cluster, guard::Liveness, operator::Kind, scheduler,
@@ -11,17 +11,17 @@ use crate::{
     wire::{AdminRequest, ProphetReply, ShardHeartbeat, ShardStep, StoreState},
 };
 
-/// Splits whose new shards Prophet expects to report.
+/// Maximum number of shard ids that are tracked as allocated for recent splits.
 const SPLIT_IDS_MAX: usize = 1024;
 
 impl Prophet {
-    /// `None` if the answer follows when the command is decided.
+    /// Handles an admin request. Returns `None` if the response is deferred until a proposal completes.
     pub(super) fn admin(&mut self, ticket: Ticket, request: AdminRequest) -> Option<ProphetReply> {
         if let AdminRequest::RemoveMember(member) = request {
             return self.remove_member(ticket, member);
         }
         if !self.has_heard_enough() {
-            // A new leader lacks heartbeats, so it would refuse commands that are right.
+            // A new leader lacks heartbeats, so it would reject valid commands. Ask the client to retry.
             let later = || ProphetReply::Later("Prophet's leader is new and waits for heartbeats".into());
             return Some(self.never_given(request).map_or_else(later, ProphetReply::Refused));
         }
@@ -57,7 +57,8 @@ impl Prophet {
             Ok(Some((store, state))) => {
                 self.decide(format!("an administrator sets {} to {}", self.name_of(store), state.name()));
                 if state == StoreState::Removed {
-                    // Their learners may be there already, and must not become voters before the removal is applied.
+                    // Cancel the store's operators: their learners may exist already, and must not be promoted before
+                    // the removal is applied.
                     let shards: Vec<_> = self.leader.view().operators.on(store).map(|(shard, _)| shard).collect();
                     planted!(PromoteOnRemovedStore, let shards = Vec::new());
                     for shard in shards {
@@ -70,8 +71,9 @@ impl Prophet {
         }
     }
 
-    /// Decides the command whose last step is `goal` again, on the membership that has overtaken its operator. The
-    /// command was accepted on a heartbeat, which may be older than a change that the administrator had already seen.
+    /// Replans an admin command, whose last step is `goal`, after another membership change has invalidated its
+    /// operator. The command was validated against a heartbeat, which may predate a change that the administrator had
+    /// already seen.
     pub(super) fn decide_again(&mut self, shard: ShardId, goal: ShardStep) {
         let begun = match goal {
             ShardStep::Lead(peer) => self.transfer_leader(shard, peer.store),
@@ -86,7 +88,7 @@ impl Prophet {
         }
     }
 
-    /// The reply to a command that cannot begin. It is final unless the obstacle ends by itself.
+    /// Builds the response to a command that cannot start: retryable if the obstacle is transient, and final otherwise.
     fn refusal(&self, request: AdminRequest, why: String) -> ProphetReply {
         use AdminRequest::*;
         if let TransferLeader(shard, store) | AddReplica(shard, store) | RemoveReplica(shard, store) = request
@@ -99,13 +101,13 @@ impl Prophet {
             TransferLeader(shard, store) | RemoveReplica(shard, store) => self.is_being_added(shard, store),
             AddReplica(shard, store) => self.takes_replica_soon(shard, store),
             RemoveStore(store) => self.known_store(store) == Ok(StoreState::Draining),
-            // A repeated `GiveUp` would succeed at the first pause of a store that lives.
+            // Never retry `GiveUp`: a retry would succeed as soon as a live store pauses.
             Drain(_) | Undrain(_) | GiveUp(_) | RemoveMember(_) => false,
         };
         if is_transient { ProphetReply::Later(why) } else { ProphetReply::Refused(why) }
     }
 
-    /// Notes that a split may create `shard`.
+    /// Records that a split may create `shard`.
     pub(super) fn expect_shard(&mut self, shard: ShardId) {
         self.leader.view_mut().split_ids.insert(shard, self.now);
         if self.leader.view().split_ids.len() > SPLIT_IDS_MAX {
@@ -113,7 +115,8 @@ impl Prophet {
         }
     }
 
-    /// The reason to ask about `shard` later, if it exists or is being split off, and has not reported to this leader.
+    /// Returns a reason to retry later if `shard` exists or is being split off, but has not reported to this leader
+    /// yet.
     pub(super) fn unreported(&self, shard: ShardId) -> Option<String> {
         let meta = self.meta()?;
         if self.leader.view().shards.contains_key(&shard) || meta.dropped(shard).is_some() {
@@ -124,20 +127,22 @@ impl Prophet {
         (is_new || meta.shards().contains_key(&shard)).then(|| format!("{shard} has no leader that Prophet knows of"))
     }
 
-    /// Whether an operator promotes the shard's learner on `store`, or an administrator has just asked for one there.
+    /// Whether an operator is promoting the shard's learner on `store`, or is adding one there at an administrator's
+    /// request.
     fn is_being_added(&self, shard: ShardId, store: StoreId) -> bool {
         let Some(operator) = self.leader.view().operators.get(shard) else { return false };
         let peer = operator.puts().filter(|peer| peer.store == store);
         peer.is_some_and(|peer| peer.role == PeerRole::Voter || operator.kind == Kind::Admin)
     }
 
-    /// Whether only a transient obstacle, such as snapshots under way, can keep a new replica from `store`.
+    /// Whether `store` can hold a new replica of `shard`, ignoring transient obstacles such as in-flight snapshots.
     fn takes_replica_soon(&self, shard: ShardId, store: StoreId) -> bool {
         let (Ok(heartbeat), Some(cluster)) = (self.last_heartbeat(shard), self.look()) else { return false };
         cluster.could_hold(&heartbeat.route.shard, store)
     }
 
-    /// The refusal of a command with an id that Prophet has not given yet, which no heartbeat can change.
+    /// Returns an error message if the request refers to an id that has never been allocated. No heartbeat can make
+    /// such a request valid.
     fn never_given(&self, request: AdminRequest) -> Option<String> {
         use AdminRequest::*;
         let next_id = self.meta().filter(|_| self.group.has_applied_own_term())?.next_id();
@@ -170,7 +175,7 @@ impl Prophet {
         info.map(|info| info.state).ok_or_else(|| format!("there is no {store}"))
     }
 
-    /// Whether the shard has a voter on `store` that Prophet or the shard's leader misses.
+    /// Whether the shard has a voter on `store` that is unresponsive to Prophet or to the shard's leader.
     fn is_out_of_touch(&self, shard: ShardId, store: StoreId) -> bool {
         self.leader.view().shards.get(&shard).is_some_and(|heartbeat| {
             let is_missed = |peer: &Peer| heartbeat.silence(peer.replica).is_some();
@@ -178,7 +183,7 @@ impl Prophet {
                 .route
                 .shard
                 .peer_on(store)
-                // A learner cannot lead when it answers either.
+                // A learner could not lead even if it responded, so that case is rejected rather than retried.
                 .filter(|peer| peer.role == PeerRole::Voter)
                 .is_some_and(|peer| is_missed(peer) || self.contact(store) != Contact::Answers)
         })
@@ -232,7 +237,7 @@ impl Prophet {
         self.start(shard, draft).map(|()| None)
     }
 
-    /// A store can be emptied only if enough others are left for every replica.
+    /// Checks that `store` can be drained: enough other usable stores must remain to hold every replica.
     fn check_drain(&self, store: StoreId) -> Result<(), String> {
         match self.known_store(store)? {
             StoreState::Draining => return Ok(()),
@@ -248,7 +253,8 @@ impl Prophet {
         Ok(())
     }
 
-    /// The reason to drain `store` later: enough others are in use, but some of them missed heartbeats just now.
+    /// Returns a reason to retry draining `store` later if enough other stores are Up, but some of them have recently
+    /// missed heartbeats.
     fn waits_for_stores(&self, store: StoreId) -> Option<String> {
         let cluster = self.look()?;
         cluster.stores.get(&store).filter(|info| matches!(info.state, StoreState::Up | StoreState::Down))?;
@@ -270,18 +276,18 @@ impl Prophet {
         self.check_store_removal(store)
     }
 
-    /// A new leader of Prophet waits for the first heartbeat of a store.
+    /// Returns a reason to retry later if this leader is new and still waiting for the store's first heartbeat.
     fn may_live(&self, store: StoreId) -> Option<String> {
         let is_new = !self.leader.view().stores.contains_key(&store) && self.may_run(store);
         is_new.then(|| format!("Prophet's leader is new and waits for a heartbeat of {}", self.name_of(store)))
     }
 
-    /// Whether the store is not overdue, and no other one runs in its place.
+    /// Whether the store may still be running: its heartbeat is not overdue, and no newer store has replaced it.
     fn may_run(&self, store: StoreId) -> bool {
         self.contact(store) == Contact::Answers && !self.successors().contains_key(&store)
     }
 
-    /// A store that answers has its data.
+    /// Checks that `store` may be declared lost. A store that still sends heartbeats has its data, so it is rejected.
     fn check_loss(&self, store: StoreId) -> Result<(), String> {
         self.known_store(store)?;
         if !self.may_run(store) {
@@ -293,7 +299,7 @@ impl Prophet {
         ))
     }
 
-    /// The reason why the shard is not moved to a better place.
+    /// Explains why balancing does not move the shard's leader or replicas.
     fn why_still(&self, cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Vec<String> {
         if let Some(why) = scheduler::unrest(cluster, heartbeat) {
             return vec![format!("it is not moved for balance or location: {why}")];
@@ -309,7 +315,7 @@ impl Prophet {
         reasons.collect()
     }
 
-    /// The reasons for the shard's present state, in sentences.
+    /// Explains the shard's current scheduling state to an administrator, one sentence per line.
     pub(super) fn explain(&self, shard: ShardId) -> Result<Vec<String>, String> {
         let heartbeat = match self.last_heartbeat(shard) {
             Ok(heartbeat) => heartbeat,

@@ -1,10 +1,10 @@
-//! Shards by store, so that a question about one store does not look at all shards.
+//! An index of shards by store, so that a query about one store does not scan all shards.
 
 use std::collections::BTreeSet;
 
 use crate::types::{ShardId, StoreId};
 
-/// Shards, each under one store or several.
+/// An index from stores to shards. A shard may be listed under several stores.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct ByStore(BTreeSet<(StoreId, ShardId)>);
 
@@ -19,12 +19,12 @@ impl ByStore {
         }
     }
 
-    /// The number of pairs of a store and a shard.
+    /// Returns the number of (store, shard) pairs.
     pub fn len(&self) -> u64 {
         self.0.len() as u64
     }
 
-    /// The shards of `store`, ascending.
+    /// Returns the shards listed under `store`, in ascending order.
     pub fn of(&self, store: StoreId) -> impl Iterator<Item = ShardId> {
         self.0.range((store, ShardId(0))..=(store, ShardId(u64::MAX))).map(|(_, shard)| *shard)
     }

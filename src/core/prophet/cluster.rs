@@ -1,5 +1,4 @@
-//! The cluster as checkers and schedulers see it: decisions about stores, heartbeats, settings. Nothing changes while a
-//! question is answered.
+//! A read-only view of the cluster for checkers and schedulers, combining store states, heartbeats and settings.
 
 use std::{
     cmp::Reverse,
@@ -15,46 +14,49 @@ use crate::{
     wire::{ShardHeartbeat, StoreInfo, StoreState},
 };
 
-/// A replica that arrives takes about so much disk space for each byte of its rows: they pass the journal, and leave
+/// Approximate disk space that a new replica needs per byte of data. Rows are first written to the WAL, and then leave
 /// their pages half empty.
 const DISK_BYTES_PER_BYTE: u64 = 3;
 
-/// A restore leaves this part of a disk free beyond its reserve, so that the store still takes writes.
+/// A restore leaves `capacity / SPARED_PART` bytes free on top of a disk's reserve, so that the store still accepts
+/// writes.
 const SPARED_PART: u64 = 100;
 
-/// Bytes. The snapshot of a smaller replica does not count for `max-snapshot-count`.
+/// Snapshots of replicas smaller than this many bytes do not count towards `max-snapshot-count`.
 const SMALL_BYTES: u64 = 1 << 20;
 
-/// A new replica waits for a busy store until none has arrived there for this time. A limit on the wait itself would
-/// put most shards of a long drain into other zones.
+/// How long a busy store may go without completing any incoming replica before placement stops waiting for it. This
+/// limits lack of progress rather than the total wait, because a limit on the wait would put most shards of a long
+/// drain into other zones.
 const STUCK_AFTER: Duration = Duration::from_secs(60);
 
 /// How full a store's disk is, from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Space {
-    /// Up to `high-space-ratio`.
+    /// Usage is at most `high-space-ratio`.
     Ample,
-    /// Up to `low-space-ratio`.
+    /// Usage is above `high-space-ratio`, and at most `low-space-ratio`.
     Tight,
     Full,
 }
 
-/// The strongest reason against leaders on a store. A leadership goes to a store with a weaker one.
+/// The strongest reason not to place leaders on a store, ordered from mildest to worst. Leaders move to stores with a
+/// milder one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Handicap {
     None,
-    /// It lacks the labels of `prefer-leaders`.
+    /// The store lacks the labels in `prefer-leaders`.
     Elsewhere,
     Slow,
-    /// `avoid-leaders` names it.
+    /// The store is listed in `avoid-leaders`.
     Avoided,
-    /// A read may meet a damaged page, and end the node.
+    /// The store has a corrupt file. A read that hits a corrupt page would make the node exit.
     Damaged,
     Full,
 }
 
 impl Handicap {
-    /// The reason in words, for a store that has it.
+    /// Returns a message that explains why `store` should not lead.
     pub fn of(self, store: StoreId) -> String {
         match self {
             Handicap::None => format!("{store} may lead"),
@@ -67,43 +69,44 @@ impl Handicap {
     }
 }
 
-/// The input of all decisions.
+/// A read-only view of the cluster, on which checkers and schedulers base their decisions.
 #[derive(Clone, Copy)]
 pub struct Cluster<'a> {
     /// The settings of the cluster.
     pub settings: &'a ClusterSettings,
-    /// All stores with the decisions about them.
+    /// All registered stores, with their replicated states.
     pub stores: &'a BTreeMap<StoreId, StoreInfo>,
-    /// The number of places of the stores in use by no location label, by the first, by the first two, and so on. If it
-    /// is empty, decisions take longer.
+    /// The number of distinct locations among the Up stores: element `n` counts them by the first `n` location labels.
+    /// Placement is slower if this is empty.
     pub places: &'a [usize],
-    /// The fewest voters of any shard, while shards are regaining their replicas after a restore from snapshots. It has
-    /// destroyed all but one of each, and the disks held them before, so `low-space-ratio` does not keep them away.
+    /// The lowest voter count of any shard, while shards are re-replicating after a restore from volume snapshots. The
+    /// restore destroyed all but one replica of each shard. The disks held those replicas before, so `low-space-ratio`
+    /// must not prevent rebuilding them.
     pub restoring_from: Option<usize>,
-    /// The heartbeats.
+    /// The leader's in-memory state, built from heartbeats.
     pub view: &'a ClusterView,
-    /// The time of the decision.
+    /// The current time.
     pub now: Instant,
 }
 
 impl Cluster<'_> {
-    /// The decision about a store.
+    /// Returns the replicated state of `store`. An unknown store counts as Removed.
     pub fn state(&self, store: StoreId) -> StoreState {
         self.stores.get(&store).map_or(StoreState::Removed, |store| store.state)
     }
 
-    /// Whether the store has sent a heartbeat lately.
+    /// Whether the store has sent a heartbeat recently.
     pub fn is_alive(&self, store: StoreId) -> bool {
         self.view.is_alive(store, self.now)
     }
 
-    /// Stores that are Up and alive.
+    /// Returns the stores that are Up and have sent a heartbeat recently.
     pub fn usable(&self) -> impl Iterator<Item = StoreId> {
         let up = self.stores.iter().filter(|(_, info)| info.state == StoreState::Up);
         up.map(|(store, _)| *store).filter(|store| self.is_alive(*store))
     }
 
-    /// The setting that forbids another operator of this kind now.
+    /// Returns the name of the setting whose limit prevents starting another operator of this kind, if any.
     pub fn limit_reached(&self, kind: Kind) -> Option<&'static str> {
         let running = |kinds: &[Kind]| kinds.iter().map(|kind| self.view.operators.count(*kind)).sum::<u64>();
         let (key, limit, running) = match kind {
@@ -118,12 +121,13 @@ impl Cluster<'_> {
         (running >= limit).then_some(key)
     }
 
-    /// The reason why an operator that is needed for `reason` cannot begin now, if a limit forbids it.
+    /// If the limit for `kind` is reached, returns a message that explains why the operator needed for `reason` cannot
+    /// start.
     pub fn limited(&self, kind: Kind, reason: &str) -> Option<String> {
         self.limit_reached(kind).map(|limit| format!("{reason}; {limit} operators are under way"))
     }
 
-    /// The reason why `peer` cannot stay, if there is one.
+    /// Returns the reason why `peer` must be replaced, if any.
     pub fn trouble(&self, heartbeat: &ShardHeartbeat, peer: &Peer) -> Option<String> {
         let (replica, store) = (peer.replica, peer.store);
         match self.state(store) {
@@ -141,7 +145,8 @@ impl Cluster<'_> {
         }
     }
 
-    /// How full the store's disk would be with the bytes that `free` gives. One that is not measured counts as empty.
+    /// Returns the space level that the store would have with the free bytes computed by `free`. A store that has not
+    /// reported its capacity counts as empty.
     fn space_if(&self, store: StoreId, free: impl FnOnce(&HeardStore, u64) -> u64) -> Space {
         let Some(heard) = self.view.stores.get(&store).filter(|heard| heard.info.capacity > 0) else {
             return Space::Ample;
@@ -154,44 +159,49 @@ impl Cluster<'_> {
         }
     }
 
-    /// How full the store's disk is, by its last heartbeat.
+    /// Returns the store's space level as of its last heartbeat.
     pub(super) fn space(&self, store: StoreId) -> Space {
         self.space_if(store, |_, available| available)
     }
 
-    /// How full it will be with a new replica of `bytes`, and those that are on their way.
+    /// Returns the space level that the store would have after receiving its in-flight replicas and a new one of
+    /// `bytes`.
     pub(super) fn space_with(&self, store: StoreId, bytes: u64) -> Space {
         self.space_if(store, |heard, available| available.saturating_sub(needed_bytes(heard, bytes)))
     }
 
-    /// Whether the store stays full after it has freed the space of the replicas that are leaving, or have just left.
+    /// Whether the store will still be full after reclaiming the space of replicas that are being removed or were just
+    /// removed.
     pub(super) fn must_shed(&self, store: StoreId) -> bool {
         let free = |heard: &HeardStore, available: u64| {
             let going = self.view.operators.going(store).map(|shard| self.view.size(shard));
-            // Disks may fill at the same moment, so the takers get one heartbeat to say so too.
+            // Several disks may fill up together. Ignore the most recent growth, so that target stores have one
+            // heartbeat to report that they are full too.
             going.chain([heard.freeing.bytes, heard.newly_used]).fold(available, u64::saturating_add)
         };
         self.space_if(store, free) == Space::Full
     }
 
-    /// The load of a store in replicas of average size, half by their number and half by their bytes, divided by its
-    /// [share](ClusterView::share) of the capacity. Replicas on their way to it count, and those that will leave do not.
+    /// Returns the store's load in average-sized replicas, divided by its [share](ClusterView::share) of the capacity.
+    /// Replica count and bytes each make up half of the load. Incoming replicas are included, and outgoing ones
+    /// excluded.
     pub fn score(&self, store: StoreId) -> f64 {
         let load = self.view.load(store);
         let held = (load.replicas as f64 + load.bytes as f64 / self.average_bytes()) / 2.0;
-        // A small replica may have grown when it arrives.
+        // Count a moving replica as at least average-sized, since a small one may grow before it arrives.
         let weight = |shard| self.weight(self.view.size(shard)).max(1.0);
         let coming: f64 = self.view.operators.coming(store).map(weight).sum();
         let going: f64 = self.view.operators.going(store).map(weight).sum();
         (held + coming - going) / self.view.share(store)
     }
 
-    /// The score of a store with a new replica of this weight. An empty disk that is tiny has a high one.
+    /// Returns the store's score after adding a replica of the given weight. A tiny disk scores high even if it is
+    /// empty.
     pub(super) fn score_with(&self, store: StoreId, weight: f64) -> f64 {
         self.score(store) + weight / self.view.share(store)
     }
 
-    /// The load of one replica with this size.
+    /// Returns the load of one replica of `bytes`, where an average-sized replica weighs 1.
     pub fn weight(&self, bytes: u64) -> f64 {
         (1.0 + bytes as f64 / self.average_bytes()) / 2.0
     }
@@ -201,22 +211,25 @@ impl Cluster<'_> {
         (total.bytes as f64 / total.replicas.max(1) as f64).max(1.0)
     }
 
-    /// The labels by which replicas are kept apart. Without the setting, `places` has a count by a first label only if
-    /// all stores have a zone.
+    /// Returns the labels that define failure domains for replica placement. If `location-labels` is unset, this is the
+    /// zone label, provided that all Up stores have it. Only then does `places` have more than one element.
     pub fn location_labels(&self) -> &[String] {
         self.settings.placement_labels(self.places.len() > 1)
     }
 
-    /// By how many location labels `store` differs from the nearest of `others`. The first label counts most.
+    /// Returns how far `store` is from the nearest of `others`: the number of location labels after their common
+    /// prefix. A difference in the first label therefore counts most.
     pub fn isolation(&self, store: StoreId, others: impl Iterator<Item = StoreId>) -> usize {
         let labels = self.location_labels().len();
         let shared = |other| self.place_of(store).zip(self.place_of(other)).take_while(|(a, b)| a == b).count();
         others.map(|other| labels - shared(other)).min().unwrap_or(labels)
     }
 
-    /// Whether a store in use may be further from `others` than one with this isolation, which shares its first labels
-    /// with the nearest of them. By these labels the better store is in a place where none of them is. Each heartbeat
-    /// of a shard asks, so this only compares the numbers of places.
+    /// Whether some Up store might be better isolated from `others` than the given `isolation`.
+    ///
+    /// A store with that isolation shares a prefix of its labels with the nearest of `others`, so a better store needs
+    /// a prefix of that length which none of them has. This runs for every shard heartbeat, so it only compares the
+    /// numbers of distinct locations.
     pub fn may_be_further(&self, isolation: usize, others: impl Iterator<Item = StoreId>) -> bool {
         let labels = self.location_labels().len() - isolation;
         if labels == 0 {
@@ -226,13 +239,14 @@ impl Cluster<'_> {
         self.places.get(labels).is_none_or(|places| taken.len() < *places)
     }
 
-    /// The values of the location labels of `store`.
+    /// Returns the store's value for each location label.
     pub fn place_of(&self, store: StoreId) -> impl Iterator<Item = Option<&str>> {
         place(self.location_labels(), self.stores.get(&store))
     }
 
-    /// The best store for a new replica of `shard` after `leaving` has gone, or the reason why there is none. There is
-    /// none while a store that is further from the other replicas is only busy.
+    /// Selects the best store for a new replica of `shard`, ignoring the replica `leaving`, or returns the reason why
+    /// there is none. Also fails if a store with better isolation is only temporarily busy, so that the shard waits for
+    /// it.
     pub fn place(&self, shard: &Shard, leaving: Option<ReplicaId>) -> Result<StoreId, String> {
         let stay = || shard.peers.iter().filter(|peer| Some(peer.replica) != leaving).map(|peer| peer.store);
         let (mut fit, mut unfit) = (Vec::new(), BTreeMap::new());
@@ -259,8 +273,8 @@ impl Cluster<'_> {
         }
     }
 
-    /// Whether a store that takes no replica of `shard` now will do so when others have arrived, or when a new leader of
-    /// Prophet has its first heartbeat.
+    /// Whether a store that cannot accept a replica of `shard` now will do so soon: once its in-flight replicas have
+    /// arrived, or once a new Prophet leader has received its first heartbeat.
     fn is_only_busy(&self, shard: &Shard, store: StoreId) -> bool {
         let Some(info) = self.stores.get(&store).filter(|_| self.could_hold(shard, store)) else { return false };
         match self.view.stores.get(&store) {
@@ -272,27 +286,27 @@ impl Cluster<'_> {
         }
     }
 
-    /// Whether only a transient obstacle, such as snapshots under way, can keep a new replica of `shard` from `store`.
+    /// Whether `store` can hold a new replica of `shard`, ignoring transient obstacles such as in-flight snapshots.
     pub(super) fn could_hold(&self, shard: &Shard, store: StoreId) -> bool {
         shard.peer_on(store).is_none() && self.state(store) == StoreState::Up && self.has_space_for(shard, store)
     }
 
-    /// Whether `store` could have a new replica in place of its quarantined one.
+    /// Whether `store` could host a new replica in place of its own quarantined one.
     pub fn can_renew(&self, store: StoreId) -> bool {
         self.state(store) == StoreState::Up && self.is_alive(store) && !self.is_full(store)
     }
 
-    /// Whether some store without a replica of `shard` will probably take one soon.
+    /// Whether some store without a replica of `shard` is likely to accept one soon.
     pub fn is_place_likely(&self, shard: &Shard) -> bool {
         self.stores.keys().any(|store| self.could_hold(shard, *store))
     }
 
-    /// Whether the store takes writes, by its last report of free space.
+    /// Whether the store accepts writes, based on the free space that it last reported.
     pub fn takes_writes(&self, store: StoreId) -> bool {
         self.view.stores.get(&store).is_none_or(|heard| heard.info.capacity == 0 || heard.info.available > 0)
     }
 
-    /// The reason against leaders on the store.
+    /// Returns the strongest reason not to place leaders on `store`.
     pub(super) fn handicap(&self, store: StoreId) -> Handicap {
         match self.stores.get(&store) {
             _ if !self.takes_writes(store) => Handicap::Full,
@@ -304,7 +318,7 @@ impl Cluster<'_> {
         }
     }
 
-    /// The reason why no leadership may move from `giver` to `taker` for balance, if there is one.
+    /// Returns the reason why balancing must not move a leader from `giver` to `taker`, if any.
     pub(super) fn bars_balance(&self, giver: StoreId, taker: StoreId) -> Option<Handicap> {
         match self.handicap(taker) {
             handicap if handicap > self.handicap(giver) || handicap >= Handicap::Damaged => Some(handicap),
@@ -317,10 +331,11 @@ impl Cluster<'_> {
         self.space(store) == Space::Full
     }
 
-    /// Whether the store has space for a new replica of `shard`. Two replicas are better than a disk that takes no
-    /// writes, so only a restore goes beyond [`Self::is_full`], and only up to the store's reserve.
+    /// Whether the store has space for a new replica of `shard`. An under-replicated shard is better than a disk that
+    /// rejects writes, so only a restore may use a store that [is full](Self::is_full), and only up to the store's
+    /// reserve.
     pub(super) fn has_space_for(&self, shard: &Shard, store: StoreId) -> bool {
-        // The space may not last for all, so each shard gets its second replica before any gets its third.
+        // Space may run out, so every shard gets its second replica before any gets its third.
         let voters = shard.voters().count();
         let regains = self.restoring_from.is_some_and(|fewest| voters <= fewest) && voters < self.settings.max_replicas;
         planted!(RestoreOneReplica, let regains = false);
@@ -334,7 +349,7 @@ impl Cluster<'_> {
         !self.is_full(store) || regains && fits()
     }
 
-    /// Replicas of at least `bytes` that are on their way to `store`, or have not caught up there.
+    /// Counts the replicas of at least `bytes` that operators are adding to `store` and that have not caught up yet.
     fn snapshots_to(&self, store: StoreId, bytes: u64) -> u64 {
         let is_sent = |shard: ShardId, peer: &Peer| {
             let heartbeat = self.view.shards.get(&shard);
@@ -346,7 +361,7 @@ impl Cluster<'_> {
         operators.filter(|(shard, operator)| operator.puts().is_some_and(|peer| is_sent(*shard, peer))).count() as u64
     }
 
-    /// The reason why `store` takes no replica of `shard`, if there is one.
+    /// Returns the reason why `store` cannot accept a replica of `shard` now, if any.
     pub fn unfit(&self, shard: &Shard, store: StoreId) -> Option<String> {
         if shard.peer_on(store).is_some() {
             return Some(format!("{store} has one"));
@@ -357,7 +372,7 @@ impl Cluster<'_> {
         self.closed_unless(self.has_space_for(shard, store), store)
     }
 
-    /// The reason why `store` takes no replica of any shard for balance, if there is one.
+    /// Returns the reason why balancing cannot move any replica to `store` now, if any.
     pub fn closed(&self, store: StoreId) -> Option<String> {
         self.closed_unless(!self.is_full(store), store)
     }
@@ -380,7 +395,7 @@ impl Cluster<'_> {
     }
 }
 
-/// The disk space for a new replica of `bytes`, and for those that are on their way to the store.
+/// Returns the disk space needed for a new replica of `bytes` plus the store's in-flight replicas.
 fn needed_bytes(heard: &HeardStore, bytes: u64) -> u64 {
     heard.incoming_bytes.saturating_add(bytes).saturating_mul(DISK_BYTES_PER_BYTE)
 }

@@ -1,10 +1,11 @@
-//! Finds the stores that are much slower than their peers.
+//! Detects stores that are much slower than their peers.
 //!
 //! Invariants:
-//! - a delay counts only beside the median of the other stores, so a cluster that is equally slow has no slow store;
-//! - fewer than half of the stores are slow. Beyond that, a much slower store takes the place of another;
-//! - otherwise a slow store has to be quick for a while before it leads again, and twice as long after each relapse;
-//! - no distance makes a store slow that `avoid-leaders` names.
+//! - a store's latency is compared with the median of the other stores, so a uniformly slow cluster has no slow store;
+//! - fewer than half of the stores are marked slow. At that limit, a much slower store displaces a marked one;
+//! - unless displaced, a slow store must be fast for a probation period before it leads again, and the period doubles
+//!   after each relapse;
+//! - a store listed in `avoid-leaders` is never marked slow for network latency.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -13,35 +14,39 @@ use crate::{
     wire::{Condition, SlowCause, SlowStore},
 };
 
-/// A store reports each second while there is something to report.
+/// How long a latency report stays valid. A store reports every second while it has something to report.
 const REPORT_COUNTS_FOR: Duration = Duration::from_secs(4);
-/// A store is slow after it has been suspected for this time. Peers that slow down with it have reported by then.
+/// How long a store must be suspected before it is marked slow. Peers that slow down at the same time have reported by
+/// then.
 const SUSPECTED_FOR: Duration = Duration::from_secs(4);
-/// The time for which a slow store has to be quick, and the number of times that it doubles.
+/// How long a slow store must be fast before the mark is cleared. Doubles with each relapse, up to `DOUBLINGS_MAX`
+/// times.
 const PROBATION: Duration = Duration::from_secs(30);
 const DOUBLINGS_MAX: u32 = 6;
-/// A store that was not slow for this time has no relapse.
+/// A store's relapse count is reset after it has not been slow for this long.
 const FORGIVEN_AFTER: Duration = Duration::from_secs(3600);
-/// An administrator who prefers some stores for leaders is taken to know of distances up to this one.
+/// Round-trip times up to this value do not make a store slow when `prefer-leaders` applies. An administrator who sets
+/// that preference is assumed to know about such distances.
 const PREFERRED_ROUND_TRIP_MAX: Duration = Duration::from_millis(150);
-/// A store takes the verdict of another if its delay is so many times as long. Similar delays must not take turns.
+/// How many times higher a store's latency must be to displace a store that is marked slow. Prevents flapping between
+/// stores with similar latencies.
 const DISPLACING_FACTOR: u32 = 2;
 
-/// The administrator's wish about leaders on a store.
+/// The administrator's preference about placing leaders on a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Placement {
-    /// There is none.
+    /// No preference applies.
     Free,
     /// `prefer-leaders` decides whether the store leads.
     ByPreference,
-    /// `avoid-leaders` names the store.
+    /// The store is listed in `avoid-leaders`.
     Avoided,
 }
 
-/// The stores that are in use.
+/// The Up stores, each with the leader preference that applies to it.
 type Stores = [(StoreId, Placement)];
 
-/// A cause, with the store's delay and the usual one.
+/// The cause of a store's slowness, with the store's latency and the cluster's median latency.
 type Finding = (SlowCause, (Duration, Duration));
 
 #[derive(Clone, Debug)]
@@ -49,18 +54,18 @@ struct Suspect {
     finding: Finding,
     first_found: Instant,
     last_found: Instant,
-    /// The time of the verdict, if there is one.
+    /// When the store was marked slow, or `None` while it is only suspected.
     slow_since: Option<Instant>,
 }
 
-/// The conditions of the stores, and the verdicts.
+/// The slow-store detector: the latency reports of the stores, and which stores are suspected or marked slow.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Conditions {
     reports: BTreeMap<StoreId, (Condition, Instant)>,
     suspects: BTreeMap<StoreId, Suspect>,
-    /// The number of earlier verdicts, and the end of the last one.
+    /// For each store, how often it was marked slow before, and when the last mark was cleared.
     relapses: BTreeMap<StoreId, (u32, Instant)>,
-    /// The time of the next try to move Prophet's own leader.
+    /// The earliest time of the next attempt to transfer Prophet's own leadership.
     pub next_hand_over: Instant,
 }
 
@@ -73,7 +78,7 @@ impl Conditions {
         self.reports.get(&store).is_some_and(|(report, _)| report.has_damaged_file)
     }
 
-    /// Whether the store is slow, or may be so soon.
+    /// Whether the store is marked slow, or is suspected and may be marked soon.
     pub fn is_suspect(&self, store: StoreId) -> bool {
         self.suspects.contains_key(&store)
     }
@@ -89,14 +94,15 @@ impl Conditions {
         self.suspects.keys().filter_map(|store| self.verdict(*store, now)).collect()
     }
 
-    /// The first cause for which each of `stores` is slow now.
+    /// Returns the stores whose latency currently exceeds the limit, each with the first cause found.
     fn findings(&self, stores: &Stores) -> BTreeMap<StoreId, Finding> {
         let mut found = BTreeMap::new();
         for (nth, cause) in SlowCause::ALL.into_iter().enumerate() {
             let delay = |store| self.reports.get(store).map_or(Duration::ZERO, |(report, _)| report.delays[nth]);
             let mut usual = median(stores.iter().map(|(store, _)| delay(store)));
             if cause == SlowCause::Network {
-                // If most stores are avoided and far away together, all others measure long round trips.
+                // If most stores are avoided and in one remote site, all other stores measure long round trips. Compare
+                // against those others too.
                 let wanted = stores.iter().filter(|(_, placement)| *placement != Placement::Avoided);
                 usual = usual.max(median(wanted.map(|(store, _)| delay(store))));
             }
@@ -107,7 +113,8 @@ impl Conditions {
                     _ => cause.floor(),
                 };
                 let limit = floor.max(usual * Condition::SLOW_FACTOR);
-                // A delay near the limit must not end and begin a verdict again and again.
+                // Hysteresis: halve the limit for a slow store, so that a latency near the limit does not cause
+                // flapping.
                 let is_slow = self.suspects.get(store).is_some_and(|suspect| suspect.slow_since.is_some());
                 if delay(store) > if is_slow { limit / 2 } else { limit } {
                     found.entry(*store).or_insert((cause, (delay(store), usual)));
@@ -117,7 +124,8 @@ impl Conditions {
         found
     }
 
-    /// Judges `stores`, which are all that are in use. Gives those with a new verdict, or with none any more.
+    /// Re-evaluates `stores`, which must be all Up stores. Returns the changes: `Some` for a store newly marked slow,
+    /// and `None` for one whose mark was cleared.
     pub fn judge(&mut self, stores: &Stores, now: Instant) -> Vec<(StoreId, Option<SlowStore>)> {
         self.reports.retain(|_, (_, at)| now.since(*at) <= REPORT_COUNTS_FOR);
         let found = self.findings(stores);
@@ -136,7 +144,8 @@ impl Conditions {
                 news.push((store, None));
             }
         }
-        // The delay that leaders would have on the store now. An avoided store leads nothing with or without a verdict.
+        // The latency that leaders on the store would suffer now. Zero for an avoided store, which leads nothing
+        // whether or not it is marked slow.
         let harm = |store: &StoreId| match found.get(store) {
             Some((_, (delay, _))) if !is_avoided(*store) => *delay,
             _ => Duration::ZERO,
@@ -151,7 +160,7 @@ impl Conditions {
             let Some(mildest) = mildest.filter(|mildest| harm(mildest) * DISPLACING_FACTOR < harm(&worst)) else {
                 return news;
             };
-            // While it is slow it stays a suspect, and so takes no leaders.
+            // A displaced store that is still slow remains a suspect, so that it receives no leaders.
             if found.contains_key(&mildest) {
                 self.suspects.entry(mildest).and_modify(|suspect| suspect.slow_since = None);
             } else {
@@ -171,7 +180,7 @@ impl Conditions {
     }
 }
 
-/// The upper median without the longest delay; zero of none.
+/// Returns the upper median of `delays` after dropping the longest one, or zero if there are none.
 fn median(delays: impl Iterator<Item = Duration>) -> Duration {
     let mut all: Vec<_> = delays.collect();
     all.sort_unstable();
@@ -184,10 +193,10 @@ mod tests {
 
     use Placement::{Avoided, ByPreference, Free};
 
-    /// A store with the milliseconds of its syncs and of its round trips.
+    /// A test store: its leader preference, sync latency in ms, and round-trip time in ms.
     type Store = (Placement, u64, u64);
 
-    /// Lets the stores report for so many seconds. Gives the slow ones at the end.
+    /// Simulates `seconds` seconds of reports from `stores`, and returns the ids of the stores marked slow at the end.
     fn run(conditions: &mut Conditions, now: &mut Instant, stores: &[Store], seconds: u32) -> Vec<u64> {
         let placed: Vec<_> = (0..).map(StoreId).zip(stores.iter().map(|(placement, ..)| *placement)).collect();
         for _ in 0..seconds {
@@ -201,7 +210,8 @@ mod tests {
         conditions.verdicts(*now).iter().map(|slow| slow.store.0).collect()
     }
 
-    /// As [`run`], for near stores with these syncs.
+    /// Simulates reports from stores with the given sync latencies in ms and no network latency. Returns the slow
+    /// stores.
     fn report(conditions: &mut Conditions, now: &mut Instant, syncs: &[u64], seconds: u32) -> Vec<u64> {
         run(conditions, now, &Vec::from_iter(syncs.iter().map(|sync| (Free, *sync, 0))), seconds)
     }

@@ -1,13 +1,15 @@
-//! Decides whether a store may give up rows. The rule is one for all of them: a shard with a leader serves each key.
-//! Neither the id of a shard nor its first key proves that, since a replica that has missed a split has the keys of
-//! several shards.
+//! Decides whether a store may delete the rows of a removed replica or an orphaned range.
+//!
+//! The rule is the same for both: each key must be served by a shard that has a leader. Checking a shard's id or first
+//! key is not enough, because a replica that missed a split holds the keys of several shards.
 //!
 //! Invariants:
-//! - a removed replica is told so only if some of its keys are served, and its store keeps the others as a remnant. A
-//!   replica that would lose more by that stays whole until all are served
-//!   (test `a_removed_replica_stays_until_its_keys_are_served`);
-//! - a remnant loses only keys whose leader has reported after Prophet heard of that remnant, since a store that has
-//!   just died counts as alive for some heartbeats (test `a_remnant_goes_as_far_as_leaders_report_its_keys`).
+//! - a replica is told of its removal only if some of its keys are served, and its store keeps the other keys as an
+//!   orphaned range. A replica that would lose data that way stays intact until all its keys are served (test
+//!   `a_removed_replica_stays_until_its_keys_are_served`);
+//! - keys are deleted from an orphaned range only if their leader reported after Prophet learned of the range, because
+//!   a store that has just died still counts as alive for a few heartbeats (test
+//!   `a_remnant_goes_as_far_as_leaders_report_its_keys`).
 
 use super::{HeardStore, Prophet};
 use crate::{
@@ -18,8 +20,8 @@ use crate::{
 };
 
 impl Prophet {
-    /// The parts of `range` whose leaders live and have reported since that time, with rows that replace those of
-    /// `epoch`.
+    /// Returns the parts of `range` that are served by a shard whose leader is alive and has reported since `since`,
+    /// and whose rows supersede those of `epoch`.
     fn served_parts(&self, range: &KeyRange, epoch: Epoch, since: Instant) -> Vec<KeyRange> {
         let (Some(meta), view) = (self.meta(), self.leader.view()) else { return Vec::new() };
         let first = meta.shard_of(&range.start).filter(|first| first.range.start < range.start);
@@ -32,7 +34,8 @@ impl Prophet {
         served.collect()
     }
 
-    /// The keys that may go of the remnants in the last heartbeat of `store`.
+    /// Returns the keys that `store` may delete from the orphaned ranges in its last heartbeat, because shards serve
+    /// them.
     pub(super) fn served_keys(&self, store: StoreId) -> Vec<ServedKeys> {
         let Some(HeardStore { remnants, at, .. }) = self.leader.view().stores.get(&store) else { return Vec::new() };
         let mut served = Vec::new();
@@ -43,8 +46,8 @@ impl Prophet {
         served
     }
 
-    /// Those of the asking replicas that a newer membership lacks, and that may go. Replicas of unknown shards are never
-    /// removed.
+    /// Returns the replicas in `asks` that a newer membership excludes and that are safe to destroy. Replicas of
+    /// unknown shards are never reported as removed.
     pub(super) fn removed(&self, node: NodeToken, asks: &[MembershipAsk]) -> Vec<Removal> {
         let store = self.meta().and_then(|meta| meta.store_of(node)).map(|store| store.id);
         let heard = store.and_then(|store| self.leader.view().stores.get(&store));
@@ -52,7 +55,7 @@ impl Prophet {
             let MembershipAsk { shard, replica, conf_ver } = *ask;
             let led = self.leader.view().shards.get(&shard).map(|heartbeat| &heartbeat.route.shard);
             if self.is_being_recovered(shard) {
-                // The replica may have the data.
+                // The recovery may need this replica's data.
                 return None;
             }
             let dropped = self.meta()?.dropped(shard);
@@ -79,11 +82,11 @@ impl Prophet {
         asks.iter().filter_map(judge).collect()
     }
 
-    /// Whether a replica that is no member may be destroyed. Its keys are those that its store has reported in `heard`,
-    /// or else at least `known`.
+    /// Whether a replica that is no longer a member may be destroyed. Uses the key range that its store reported in
+    /// `heard`, or else `known`, which is a lower bound for that range.
     fn may_go(&self, replica: ReplicaId, heard: Option<&HeardStore>, known: &KeyRange) -> bool {
         let reported = heard.and_then(|heard| heard.leaderless.iter().find(|own| own.replica == replica));
-        // A remnant lacks the entries that were not applied, and a restore promises the writes in them.
+        // An orphaned range loses the unapplied log entries, but a restore must preserve the writes in them.
         let needs_log = self.is_restoring() && self.meta().is_some_and(|meta| meta.is_fenced(replica));
         planted!(RestoreAbsorberFirst, let needs_log = false);
         let (range, epoch) = match reported {
@@ -99,15 +102,15 @@ impl Prophet {
         range.without(served).is_empty()
     }
 
-    /// The store cannot read which replica of the shard it has. If the membership has none there, the replica is one of
-    /// the earlier ones, and the last id that was given is higher than its own. If Prophet has not heard of a replica
-    /// that was just added there, nothing is lost either: it can never serve, and will be replaced.
+    /// Decides on a replica whose id the store cannot read. If the shard has no member on that store, the replica is a
+    /// former member, so a removal that carries the last allocated id covers it. This is also safe for a newly added
+    /// replica that Prophet does not know about yet: it can never serve, and will be replaced.
     fn removed_all(&self, store: StoreId, known: &Shard) -> Option<Removal> {
         let removal = Removal { shard: known.id, replica: self.last_replica()?, epoch: known.epoch };
         known.peer_on(store).is_none().then_some(removal)
     }
 
-    /// The last id that was given.
+    /// Returns the most recently allocated id.
     fn last_replica(&self) -> Option<ReplicaId> {
         self.leader.get().ids().start.checked_sub(1).map(ReplicaId)
     }

@@ -1,5 +1,5 @@
-//! Decisions. Each heartbeat of a shard advances its operator, or lets the checkers look at the shard. Each tick lets
-//! the schedulers look at the balance.
+//! The leader's scheduling loop. A shard heartbeat advances the shard's operator, or runs the checkers if there is
+//! none. Ticks run the balancing schedulers.
 
 use std::time::Duration;
 
@@ -19,17 +19,19 @@ use crate::{
     wire::{OperatorEnd, ShardOrder, ShardStep, StoreInfo, StoreState},
 };
 
-/// A new leader waits for heartbeats of this part of the stores and shards before it moves anything.
+/// Fraction of stores and shards from which a new leader needs a heartbeat before it schedules anything.
 const HEARD_ENOUGH: f64 = 0.8;
-/// The least time that a new replica has for its snapshot: enough for a large shard over a slow link.
+/// Minimum time that a new replica gets to catch up. Long enough to send the snapshot of a large shard over a slow
+/// link.
 const CATCH_UP_DEADLINE: Duration = Duration::from_secs(600);
-/// Shards that the patrol checks in one turn.
+/// Maximum number of shards that the patrol (the periodic check of all shards) visits in one turn.
 const PATROLLED_AT_ONCE: Threshold<usize> = threshold!("patrolled-shards", 4096);
-/// Blocked shards that are checked again when a store reports progress. The patrol finds the others.
+/// Maximum number of blocked shards to recheck when a store reports operator progress. The periodic patrol handles the
+/// rest.
 const RECHECKED_AT_ONCE: usize = 16;
-/// Operators that a scheduler starts in one turn.
+/// Maximum number of operators that one scheduler starts per turn.
 const STARTED_AT_ONCE: Threshold<usize> = threshold!("started-operators", 64);
-/// Decisions about stores that are remembered.
+/// Maximum number of recent decisions kept for administrators.
 const DECISIONS_MAX: usize = 64;
 
 impl Prophet {
@@ -46,19 +48,20 @@ impl Prophet {
         })
     }
 
-    /// Whether this leader has most heartbeats. It waits for them only for a limited time.
+    /// Whether this leader has heartbeats from most stores and shards, or has timed out waiting for them.
     pub(super) fn has_heard_enough(&self) -> bool {
         let Some(meta) = self.meta() else { return false };
         let is_expected = |store: &&StoreInfo| !store.state.is_gone() && store.state != StoreState::Down;
         let stores = || meta.stores().values().filter(is_expected).count();
         let most = |heard: usize, all: usize| heard as f64 >= all as f64 * HEARD_ENOUGH;
-        // Each heartbeat of a shard asks, so the stores are counted last.
+        // This runs for every shard heartbeat, so count the stores only if the cheaper checks do not decide.
         self.now.since(self.leader.view().since) > self.patience()
             || most(self.leader.view().shards.len(), meta.shards().len())
                 && most(self.leader.view().stores.len(), stores())
     }
 
-    /// Advances the shard's operator, or lets the checkers find a new one. Gives the order for the shard's leader.
+    /// Advances the shard's operator, or runs the checkers to create one. Returns the order to send to the shard's
+    /// leader, if any.
     pub(super) fn consider(&mut self, shard: ShardId) -> Option<ShardOrder> {
         let view = self.leader.view_mut();
         let heartbeat = view.shards.get(&shard)?;
@@ -66,7 +69,7 @@ impl Prophet {
         let goal = commanded.and_then(|operator| operator.steps.last().copied());
         if let Some(outcome) = view.operators.observe(heartbeat, self.now) {
             self.log_decision(DecisionKind::OperatorEnd, format!("{shard}: operator {}", outcome.text()));
-            // The checkers find Prophet's own goals again, but they know nothing of a command.
+            // The checkers recreate Prophet's own operators, but an admin command must be retried explicitly.
             if outcome == OperatorEnd::Overtaken
                 && let Some(goal) = goal
             {
@@ -79,7 +82,8 @@ impl Prophet {
         self.take_order(shard)
     }
 
-    /// The order to send now. A withheld one stays unsent, since it may pass long before the shard's next heartbeat.
+    /// Returns the order to send for `shard` now. An order that is unsafe for now stays marked as unsent, because it
+    /// may become safe long before the shard's next heartbeat.
     fn take_order(&mut self, shard: ShardId) -> Option<ShardOrder> {
         let order = self.order(shard);
         let is_withheld = order.is_none() && self.leader.view().operators.get(shard).is_some();
@@ -87,14 +91,15 @@ impl Prophet {
         order
     }
 
-    /// The next order of the shard's operator, unless the guard withholds it.
+    /// Returns the next order of the shard's operator, or `None` if there is none or it is unsafe to send now.
     fn order(&self, shard: ShardId) -> Option<ShardOrder> {
         let operator = self.leader.view().operators.get(shard)?;
         let order = operator.order(shard);
         (self.may_order(&order) && !self.weakens(shard, operator)).then_some(order)
     }
 
-    /// Whether the next step of Prophet's own operator removes a voter that lives, and keeps one whose store is down.
+    /// Whether the operator's next step would remove a live voter while keeping one whose store is down. Always false
+    /// for admin operators.
     fn weakens(&self, shard: ShardId, operator: &Operator) -> bool {
         let ShardStep::Remove(leaving) = operator.order(shard).step else { return false };
         let (Some(cluster), Some(heartbeat)) = (self.look(), self.leader.view().shards.get(&shard)) else {
@@ -108,14 +113,14 @@ impl Prophet {
             && heartbeat.route.shard.voters().any(is_down)
     }
 
-    /// Lets the checkers look at a shard without an operator.
+    /// Runs the checkers on a shard that has no operator, and starts an operator if one is needed.
     fn check(&mut self, shard: ShardId) {
         if self.leader.view().operators.get(shard).is_some() {
             return;
         }
         let (Some(cluster), Some(heartbeat)) = (self.look(), self.leader.view().shards.get(&shard)) else { return };
         if self.leader.get().search().is_some() && !self.keeps_majority(&heartbeat.route.shard) {
-            // It has no leader that could follow an operator.
+            // The shard has lost its quorum, so it has no leader to execute an operator.
             return;
         }
         let verdict = match replicas::check(&cluster, heartbeat) {
@@ -136,8 +141,8 @@ impl Prophet {
         }
     }
 
-    /// Checks every shard, in several calls if there are many. A store may have been lost or have come back, which no
-    /// heartbeat of the shard shows. (PD's patrol.)
+    /// Periodically checks every shard, like PD's patrol, spread over several calls if there are many. This is needed
+    /// because shard heartbeats do not show that a store was lost or has come back.
     fn patrol(&mut self) {
         if !self.leader.get().is_patrolling() {
             if self.now < self.next_patrol {
@@ -149,7 +154,8 @@ impl Prophet {
         part.into_iter().for_each(|shard| self.check(shard));
     }
 
-    /// An operator has advanced, so a shard that has waited for its snapshot need not wait for the next patrol too.
+    /// Rechecks some blocked shards after an operator has advanced, so that a shard waiting for a snapshot slot does
+    /// not also have to wait for the next patrol.
     pub(super) fn check_blocked(&mut self) {
         if self.has_heard_enough() {
             let blocked: Vec<_> = self.leader.view().blocked.keys().copied().take(RECHECKED_AT_ONCE).collect();
@@ -157,12 +163,14 @@ impl Prophet {
         }
     }
 
-    /// A store is about to be Down. By the next round of scheduling that is applied, and its repairs can begin.
+    /// Moves the next patrol up to the next scheduling round. Called after proposing that a store is Down: the change
+    /// is applied by then, so repairs can start.
     pub(super) fn patrol_soon(&mut self) {
         self.next_patrol = self.next_patrol.min(self.now + SCHEDULE_EVERY);
     }
 
-    /// Starts an operator, if the shard is known and there are ids for its replicas.
+    /// Starts an operator from `draft`. Fails if the shard has not reported, no replica id is available, or the draft
+    /// has no steps.
     pub(super) fn start(&mut self, shard: ShardId, draft: OperatorDraft) -> Result<(), String> {
         let heartbeat =
             self.leader.view().shards.get(&shard).ok_or_else(|| format!("{shard} has sent no heartbeat yet"))?;
@@ -200,7 +208,7 @@ impl Prophet {
         Ok(())
     }
 
-    /// Logs a decision about a store, and remembers it for administrators.
+    /// Logs a decision, and adds it to the list of recent decisions shown to administrators.
     pub(super) fn decide(&mut self, decision: String) {
         log::info!("Prophet: {decision}");
         self.leader.view_mut().decisions.push_front((self.now, decision.clone()));
@@ -208,7 +216,7 @@ impl Prophet {
         self.log_decision(DecisionKind::Other, decision);
     }
 
-    /// A store for decisions: with its node's name, if that is known.
+    /// Formats a store for messages, including its node's name if known.
     pub(super) fn name_of(&self, store: StoreId) -> String {
         let known = self.meta().and_then(|meta| meta.stores().get(&store));
         known.map_or_else(|| store.to_string(), StoreInfo::full_name)
@@ -219,7 +227,7 @@ impl Prophet {
         self.next_ready.facts.push(Fact::Decision(kind, decision));
     }
 
-    /// New orders for shards that `store` leads.
+    /// Returns the unsent orders for the shards whose leader is on `store`.
     pub(super) fn unsent_orders(&mut self, store: StoreId) -> Vec<ShardOrder> {
         let leads = |shard: &ShardId| {
             let leader = self.leader.view().shards.get(shard).and_then(|heartbeat| heartbeat.route.leader);
@@ -229,12 +237,13 @@ impl Prophet {
         fetched.into_iter().filter_map(|shard| self.take_order(shard)).collect()
     }
 
-    /// Ends operators that take too long, and starts those that balance the cluster.
+    /// Cancels operators that are unsafe or have timed out, then runs the patrol and the balancing schedulers.
     pub(super) fn schedule(&mut self) {
         let weakening =
             self.leader.view().operators.running().filter(|(shard, operator)| self.weakens(**shard, operator));
         for shard in weakening.map(|(shard, _)| *shard).collect::<Vec<_>>() {
-            // The shard has a voter too many then, and a checker removes the one that is down.
+            // Cancelling leaves the shard with a surplus voter, and the replica checker then removes the one that is
+            // down.
             self.leader.view_mut().operators.cancel(shard, "the store of another voter is down", self.now);
         }
         let Some(meta) = self.group.machine() else { return };
@@ -247,11 +256,12 @@ impl Prophet {
         };
         operators.expire(self.now, catch_up, |shard, peer| match peer {
             peer if !in_use(peer.store) => Some("the target store is not in use any more"),
-            // The store cannot tell the quarantined replica from the new one until the old one is gone.
+            // The store cannot distinguish the quarantined replica from the new one until the old one is removed.
             peer if self.leader.view().is_quarantined_known(shard, peer) => Some("its new replica is quarantined"),
-            // The new replica carries nothing yet. Another store is quicker than waiting for this one.
+            // The new replica holds nothing of value yet, so choosing another store is faster than waiting for this
+            // one.
             peer if !is_heard(peer.store) => Some("the target store is silent"),
-            // A checker may remove it then, and the shard is free for another operator.
+            // Cancelling frees the shard for another operator, so that a checker can remove the replica.
             peer if self.is_silent(shard, peer.replica) => Some("its new replica is silent"),
             _ => None,
         });
@@ -263,7 +273,7 @@ impl Prophet {
         (0..scheduler::ALL.len()).for_each(|nth| self.balance(nth));
     }
 
-    /// Starts operators as long as the `nth` scheduler finds one.
+    /// Starts operators until the `nth` scheduler finds no more, or a limit is reached.
     fn balance(&mut self, nth: usize) {
         let (kind, schedule) = scheduler::ALL[nth];
         let mut search = std::mem::take(self.leader.get_mut().scheduler_search(nth));
@@ -278,7 +288,7 @@ impl Prophet {
         *self.leader.get_mut().scheduler_search(nth) = search;
     }
 
-    /// Whether the shard's leader misses the replica for longer than `max-peer-down-time`.
+    /// Whether the shard's leader has had no response from `replica` for at least `max-peer-down-time`.
     fn is_silent(&self, shard: ShardId, replica: ReplicaId) -> bool {
         planted!(WaitForSilentReplica, return false);
         let silent = self.leader.view().shards.get(&shard).and_then(|heartbeat| heartbeat.silence(replica));
@@ -286,7 +296,7 @@ impl Prophet {
         silent.zip(away_max).is_some_and(|(silent, away_max)| silent >= away_max)
     }
 
-    /// Proposes that a store which was silent for too long is Down, and that one which is back is Up.
+    /// Proposes to mark stores Down when their heartbeats time out, and Up when their heartbeats resume.
     pub(super) fn judge_stores(&mut self) {
         let successors = self.successors();
         successors.iter().for_each(|(old, new)| self.retire(*old, *new));

@@ -1,11 +1,11 @@
-//! The guard of removals: no voter and no store goes that a group needs for a live majority.
+//! Safety checks for removals: never remove a voter or a store that a raft group needs for a live quorum.
 //!
-//! Repair, balance, drain and command all end in an order, and each order passes [`Prophet::may_order`] whenever it is
-//! sent. Heartbeats are always a little old, so the group's leader counts once more before it proposes the removal.
-//! Both count with [`keeps_live_majority`].
+//! Repairs, balancing, drains and admin commands all result in orders, and each order is checked by
+//! [`Prophet::may_order`] every time it is sent. Heartbeats are always slightly stale, so the shard's leader checks
+//! again before it proposes the removal. Both checks use [`keeps_live_majority`].
 //!
-//! Invariant: a learner is promoted only after the replicated metadata have it. So each leader of Prophet knows every
-//! store that may have a voter, however old the heartbeats are that it gets.
+//! Invariant: a learner is promoted only after the replicated metadata contains it. Every Prophet leader therefore
+//! knows all stores that may have a voter, however stale the heartbeats it receives.
 
 use super::{Prophet, cluster::Cluster};
 use crate::{
@@ -15,16 +15,16 @@ use crate::{
     wire::{ShardHeartbeat, ShardOrder, ShardStep, StoreState},
 };
 
-/// The state of a replica by the heartbeats of its store and of its shard, from best to worst.
+/// The health of a replica according to store and shard heartbeats, ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Liveness {
-    /// It follows its leader, and its store reports.
+    /// The replica has caught up with its leader, and its store sends heartbeats.
     Live,
-    /// It has not caught up, or has not answered a new leader yet.
+    /// The replica has not caught up, or has not responded to a new leader yet.
     Lagging,
-    /// Its store has not reported lately.
+    /// The replica's store has not sent a heartbeat recently.
     Unheard,
-    /// Its leader misses it, it is quarantined, or its store is down or gone.
+    /// The replica is reported down by its leader, is quarantined, or is on a store that is Down, Lost or Removed.
     Dead,
 }
 
@@ -45,12 +45,13 @@ impl Cluster<'_> {
         }
     }
 
-    /// Whether the shard has a live majority without `leaving`.
+    /// Whether the shard keeps a live quorum after removing `leaving`.
     pub(super) fn may_remove(&self, heartbeat: &ShardHeartbeat, leaving: &Peer) -> bool {
         self.keeps_majority(heartbeat, leaving, Liveness::Live)
     }
 
-    /// Whether the shard has a majority without `leaving`, if voters down to the state `worst` count.
+    /// Whether the shard keeps a quorum after removing `leaving`, counting the voters whose liveness is no worse than
+    /// `worst`.
     pub(super) fn keeps_majority(&self, heartbeat: &ShardHeartbeat, leaving: &Peer, worst: Liveness) -> bool {
         let shard = &heartbeat.route.shard;
         let voters: Vec<_> = shard.voters().map(|peer| peer.replica).collect();
@@ -60,7 +61,7 @@ impl Cluster<'_> {
 }
 
 impl Prophet {
-    /// Whether the next step of an operator is safe now.
+    /// Whether it is safe to send `order` now.
     pub(super) fn may_order(&self, order: &ShardOrder) -> bool {
         let (Some(meta), Some(cluster)) = (self.meta(), self.look()) else { return false };
         match order.step {
@@ -71,7 +72,7 @@ impl Prophet {
             ShardStep::Put(peer) => {
                 let is_saved = meta.shards().get(&order.shard).is_some_and(|shard| shard.peer(peer.replica).is_some());
                 planted!(RemoveNeededStore, let is_saved = true);
-                // An operator whose store is gone ends only at the next tick.
+                // An operator on a lost or removed store is not cancelled until the next tick, so check here too.
                 let is_gone = self.is_gone(peer.store);
                 planted!(PromoteOnRemovedStore, let is_gone = false);
                 !is_gone && (peer.role == PeerRole::Learner || is_saved)
@@ -80,8 +81,8 @@ impl Prophet {
         }
     }
 
-    /// Refuses the removal of a store that may have a replica, or whose node Prophet needs. A removed store never
-    /// returns, and its node exits.
+    /// Rejects the removal of a store that may still have a replica, or whose node Prophet needs for its own quorum.
+    /// Removal is permanent, and makes the store's node exit.
     pub(super) fn check_store_removal(&self, store: StoreId) -> Result<(), String> {
         let meta = self.meta().ok_or("Prophet has no data yet")?;
         let known = meta.shards().values().filter(|shard| shard.peer_on(store).is_some()).count() as u64;
@@ -90,12 +91,13 @@ impl Prophet {
             return Err(format!("{store} holds {held} replicas; drain it first"));
         }
         planted!(RemoveNeededStore, return Ok(()));
-        // The new half of a split may report later than the old one, and has replicas on the same stores.
+        // A gap in the key space means that the new shard of a split has not reported yet. That shard may have a
+        // replica on this store.
         let ranges = meta.shards().values().map(|shard| shard.range.clone()).collect();
         if !KeyRange::all().without(ranges).is_empty() {
             return Err(format!("a new shard has not reported yet, and may have a replica on {store}"));
         }
-        // The metadata may lack a voter after a recovery of Prophet, or after a leader of an older build.
+        // The metadata may be missing a voter after a recovery of Prophet, or if an older build wrote it.
         if let Some(Shard { id, .. }) = meta.shards().values().find(|shard| !self.has_live_leader(shard)) {
             return Err(format!("{id} has no leader that Prophet knows of, and may have a replica on {store}"));
         }
@@ -109,7 +111,7 @@ impl Prophet {
         }
     }
 
-    /// Whether the shard has reported, from a store that still does.
+    /// Whether the shard has reported a leader whose store is still sending heartbeats.
     fn has_live_leader(&self, shard: &Shard) -> bool {
         let leader = self.leader.view().shards.get(&shard.id).and_then(|heartbeat| heartbeat.route.leader);
         leader.is_some_and(|leader| self.leader.view().is_alive(leader.store, self.now))

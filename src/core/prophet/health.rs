@@ -1,4 +1,4 @@
-//! Prophet's part of a diagnosis. Each question looks at all shards.
+//! Prophet's contribution to a health check of the cluster. Each request scans all shards.
 
 use super::{
     Prophet,
@@ -25,8 +25,8 @@ impl Prophet {
         }
     }
 
-    /// The first shard whose repair needs an administrator. A shard that waits for its turn, for a snapshot or for
-    /// the first heartbeat of a store is repaired by itself.
+    /// Returns the first shard whose repair needs an administrator, with the reason. Skips shards that only wait for an
+    /// operator slot, a snapshot or a store's first heartbeat, since those are repaired automatically.
     fn beyond_repair(&self) -> Option<(ShardId, String)> {
         let cluster = self.look()?;
         let takes_replicas =
@@ -36,7 +36,8 @@ impl Prophet {
             |heartbeat| {
                 let shard = &heartbeat.route.shard;
                 let has_learner = shard.peers.iter().any(|peer| peer.role == PeerRole::Learner);
-                // A surplus voter goes when the others have caught up, and needs no place either.
+                // A surplus voter is removed once the others have caught up, so that repair needs no target store
+                // either.
                 let has_surplus = shard.voters().count() > cluster.settings.max_replicas;
                 let takes_it =
                     |store: &StoreId| shard.peer_on(*store).is_none() && cluster.has_space_for(shard, *store);
@@ -50,7 +51,8 @@ impl Prophet {
         )
     }
 
-    /// A new leader of Prophet waits for a store as if it had just been heard.
+    /// Returns whether the store's heartbeats are arriving. A new leader treats every store as if it had sent one at
+    /// the election.
     pub(super) fn contact(&self, store: StoreId) -> Contact {
         let silence = self.leader.view().silence(store, self.now);
         let known = self.meta().and_then(|meta| meta.stores().get(&store));

@@ -1,4 +1,4 @@
-//! Invariants of a member of Prophet, checked after each turn. An assertion that fails ends the node.
+//! Invariants of a Prophet member, asserted after each turn. A failed assertion makes the node exit.
 
 use super::Prophet;
 use crate::types::Role;

@@ -1,4 +1,4 @@
-//! Input and output of Prophet.
+//! The inputs, outputs and configuration of the Prophet state machine.
 
 use std::time::Duration;
 
@@ -9,61 +9,62 @@ use crate::{
     wire::{JoinReply, JoinRequest, MemberInfo, ProphetReply, ProphetRequest, RaftMessage},
 };
 
-/// Names the sender of a request. The driver knows the way back.
+/// An opaque handle for the sender of a request. The driver uses it to route the response.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash)]
 pub struct Ticket(pub u64);
 
-/// An input.
+/// An input to the Prophet state machine.
 #[derive(Debug)]
 pub enum Input {
-    /// A tick of raft's clock.
+    /// A tick of raft's logical clock.
     Tick,
     /// A raft message from another member.
     Raft {
-        /// The sender's cluster; none if it belongs to none yet.
+        /// The sender's cluster id, or the null id if the sender has not joined a cluster yet.
         cluster: ClusterId,
-        /// The sender with its addresses.
+        /// The sending member, with its current addresses.
         from: Option<Box<MemberInfo>>,
-        /// The message.
+        /// The raft message.
         message: RaftMessage,
     },
-    /// A request of a store or a router.
+    /// A request from a store or a router.
     Request {
-        /// The sender.
+        /// The handle for routing the response.
         ticket: Ticket,
-        /// The data folder of the sender, from the hello of its connection.
+        /// Identifies the sender's data directory. Taken from the connection handshake.
         node: NodeToken,
-        /// The request.
+        /// The request body.
         request: ProphetRequest,
     },
-    /// A node wants to become a member.
+    /// A node's request to become a member of Prophet.
     Join {
-        /// The sender.
+        /// The handle for routing the response.
         ticket: Ticket,
-        /// The request.
+        /// The join request.
         request: JoinRequest,
     },
-    /// A member that knows no leader sends its addresses.
+    /// An address announcement from a member that knows no leader.
     Called {
-        /// The member.
+        /// The announcing member, with its current addresses.
         from: Box<MemberInfo>,
-        /// Whether another member has forwarded this.
+        /// Whether another member forwarded the announcement.
         is_passed_on: bool,
     },
-    /// Another member says that this replica was removed.
+    /// A notice from another member that the given replica was removed from the group.
     Removed(ReplicaId),
-    /// Another member says that this replica was replaced.
+    /// A notice from another member that the given replica was replaced, and that its node may join again.
     Replaced(ReplicaId),
-    /// A node of another cluster sent a raft message to this member's peer address: it counts this node among its own members.
+    /// A node of another cluster sent a raft message to this member's peer address, which means that the other cluster
+    /// counts this node as a member.
     CalledFrom(ClusterId),
-    /// The node stops: transfer the leadership.
+    /// Transfers the leadership away because the node is shutting down.
     HandOver,
-    /// The node still leads while it stops: try again if no transfer is under way, twice at most.
+    /// Retries the leadership transfer during shutdown, unless one is in progress. Retries at most twice.
     KeepHandingOver,
 }
 
 impl Input {
-    /// The bytes of the inputs that can be long.
+    /// Returns the payload size in bytes for inputs that can be large, and 0 for all others.
     pub fn bytes(&self) -> usize {
         match self {
             Input::Raft { message, .. } => message.message.len(),
@@ -72,110 +73,115 @@ impl Input {
     }
 }
 
-/// An output.
+/// An outgoing message from Prophet.
 #[derive(Debug, PartialEq)]
 pub enum Send {
     /// A raft message to another member.
     Raft {
-        /// Its peer address.
+        /// The recipient's peer address.
         address: String,
-        /// This member with its addresses, if it knows its id.
+        /// The sending member with its current addresses. `None` until the sender has its own metadata entry.
         from: Option<Box<MemberInfo>>,
-        /// The message.
+        /// The raft message.
         message: RaftMessage,
     },
-    /// The addresses of a member that knows no leader, for an address of `join` or for the leader.
+    /// An address announcement of a member that knows no leader. Sent to a configured `join` address, or forwarded to
+    /// the leader.
     Call {
-        /// The peer address.
+        /// The recipient's peer address.
         address: String,
-        /// The member.
+        /// The announcing member, with its current addresses.
         from: Box<MemberInfo>,
-        /// Whether this forwards the call of another member.
+        /// Whether this member is forwarding another member's announcement.
         is_passed_on: bool,
     },
     /// Notifies a replica that it was removed.
     Removed {
-        /// Its peer address.
+        /// The removed replica's peer address.
         address: String,
-        /// The replica.
+        /// The removed replica's id.
         id: ReplicaId,
     },
     /// Notifies a replica that it was replaced.
     Replaced {
-        /// Its peer address.
+        /// The replaced replica's peer address.
         address: String,
-        /// The replica.
+        /// The replaced replica's id.
         id: ReplicaId,
     },
-    /// The answer to a request.
+    /// The response to a request.
     Reply {
         /// The sender of the request.
         ticket: Ticket,
-        /// The answer.
+        /// The response body.
         reply: ProphetReply,
     },
-    /// The answer to a join request.
+    /// The response to a join request.
     JoinReply {
         /// The sender of the request.
         ticket: Ticket,
-        /// The answer.
+        /// The response body.
         reply: JoinReply,
     },
 }
 
-/// The reason why a member takes part no more.
+/// The reason why a member has stopped participating in Prophet's group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ended {
-    /// It was removed from the group for good.
+    /// The member was permanently removed from the group.
     Removed,
-    /// Another folder has taken its place, or a recovery has dropped it. Its node joins again, under a new id.
+    /// The member was replaced by one with another data directory, or dropped by a recovery. Its node rejoins under a
+    /// new id.
     Replaced,
-    /// It founded a second cluster beside this one, and no other node has joined it.
+    /// The node founded a second cluster although it belongs to the given one, and no other node has joined the second
+    /// cluster.
     SecondCluster(ClusterId),
-    /// Its log differs from its leader's.
+    /// The member's log has diverged from the leader's.
     Forked(Fork),
     /// The member has joined a cluster that runs an older release.
     OldCluster,
 }
 
-/// The output of a turn.
+/// The output of one turn of Prophet.
 #[derive(Debug, Default)]
 pub struct ProphetReady {
-    /// Messages that may leave before the batch is committed.
+    /// Messages that may be sent before the batch is committed.
     pub send_before_commit: Vec<Send>,
-    /// Messages that must not leave before the batch is committed.
+    /// Messages that must not be sent until the batch is committed.
     pub send_after_commit: Vec<Send>,
-    /// Facts for the simulator.
+    /// Trace events for the simulator.
     pub facts: Vec<Fact>,
 }
 
-/// The settings of one member. Those of the cluster are in [`MetaMachine::settings`](super::MetaMachine::settings).
+/// The local configuration of one member. For the replicated cluster settings, see
+/// [`MetaMachine::settings`](super::MetaMachine::settings).
 #[derive(Clone, Debug)]
 pub struct ProphetConfig {
-    /// The settings of its raft group.
+    /// The configuration of Prophet's raft group.
     pub group: GroupConfig,
-    /// This member's peer address, client URL and address for requests. `None` keeps those in the metadata.
+    /// This member's peer address, client URL and RPC address. `None` keeps the addresses stored in the metadata.
     pub addresses: Option<[String; 3]>,
-    /// Peer addresses that are called while no leader is known.
+    /// Peer addresses to which this member announces itself while it knows no leader.
     pub join: Vec<String>,
     /// The keys at which the first shard is split when it is created.
     pub initial_split_keys: Vec<Vec<u8>>,
-    /// Interval between heartbeats of a store. Down-times may demand a shorter one.
+    /// The configured interval between store heartbeats. Short down-time settings may lower the effective interval.
     pub store_heartbeat: Duration,
-    /// Interval between heartbeats of a shard. Down-times may demand a shorter one.
+    /// The configured interval between shard heartbeats. Short down-time settings may lower the effective interval.
     pub shard_heartbeat: Duration,
-    /// Whether only the cluster's own nodes can reach the ports between nodes, by TLS or by the administrator's word.
+    /// Whether only the cluster's own nodes can reach the inter-node ports, either because of TLS or because the
+    /// administrator has declared the network trusted.
     pub trusts_peers: bool,
-    /// The hash of the token of the administrator to add while the cluster has no user.
+    /// The token hash of the administrator that is created if the cluster has no users.
     pub first_admin: Option<[u8; 32]>,
 }
 
 impl ProphetConfig {
-    /// From the configuration file.
+    /// Builds Prophet's configuration from the node's.
     pub fn new(config: &Config) -> ProphetConfig {
         ProphetConfig {
-            // Prophet always has heartbeats to answer, so its group never goes quiet. A new leader answers from what it
-            // has applied, so its followers should not be behind.
+            // Prophet always has heartbeats to handle, so its group never quiesces. Followers get commit updates
+            // eagerly, because a new leader responds from its applied state.
             group: GroupConfig { quiet_after_ticks: 0, sends_commits: true, ..GroupConfig::new(config) },
             addresses: config.prophet.prophet_node.then(|| {
                 let prophet = &config.prophet;
@@ -195,10 +201,10 @@ impl ProphetConfig {
 /// Prophet's state as a node publishes it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ProphetStatus {
-    /// The cluster.
+    /// The cluster id.
     pub cluster: ClusterId,
-    /// The leader, if one is known.
+    /// The leader's replica id, or the null id if no leader is known.
     pub leader: ReplicaId,
-    /// All members.
+    /// All members of Prophet's group.
     pub members: Vec<MemberInfo>,
 }

@@ -1,12 +1,13 @@
-//! The state that a member of Prophet has only while it leads. It is made anew for each leadership, so nothing of an
-//! earlier one can be left.
+//! The state that a Prophet member has only while it is the leader. The state is rebuilt on each election, so nothing
+//! stale survives from an earlier term.
 
 use std::{collections::BTreeSet, ops::Range, time::Duration};
 
 use super::{recovery::Search, scheduler, view::ClusterView};
 use crate::types::{Instant, ShardId};
 
-/// The [`Leader`], if this member leads. A field of its own, so that a decision can borrow it beside the raft group.
+/// Holds the [`Leader`] state while this member is the leader. Kept in a separate field so that it can be borrowed
+/// alongside the raft group.
 #[derive(Default)]
 pub(super) struct Leadership(Option<Leader>);
 
@@ -24,12 +25,14 @@ impl Leadership {
         self.0.is_some()
     }
 
-    /// For the outcome of a proposal, which may come after the leadership has ended.
+    /// Returns the leader state, or `None` after a step-down. Used for proposal outcomes, which may arrive after the
+    /// leadership was lost.
     pub fn held_mut(&mut self) -> Option<&mut Leader> {
         self.0.as_mut()
     }
 
-    /// Only a leader answers requests and makes decisions, so their code may demand one.
+    /// Returns the leader state, and panics on a follower. Only the leader serves requests and makes decisions, so that
+    /// code may assume the leadership.
     pub fn get(&self) -> &Leader {
         self.0.as_ref().expect("only the leader decides")
     }
@@ -47,28 +50,29 @@ impl Leadership {
     }
 }
 
-/// One leadership of this member.
+/// The in-memory state of one term as Prophet's leader.
 pub(super) struct Leader {
     view: ClusterView,
-    /// Operators with an order that no heartbeat has fetched yet.
+    /// Shards whose operator has an order that has not been sent in a heartbeat response yet.
     unsent: BTreeSet<ShardId>,
-    /// The ids that this leader has taken from the replicated counter, and has not given yet.
+    /// Ids that this leader has reserved from the replicated counter and not allocated yet.
     ids: Range<u64>,
-    /// Whether a proposal for more ids is under way.
+    /// Whether a proposal to reserve more ids is in flight.
     has_asked_for_ids: bool,
     next_save: Instant,
-    /// The search for shards without a majority, while some stores are lost.
+    /// The current round of the search for shards that have lost their quorum. Set while stores are lost or a restore
+    /// is recovering shards.
     search: Option<Search>,
-    /// Whether its search has found that every shard has gone on after a restore from snapshots.
+    /// Whether this leader has found that every shard has been recovered after a restore from volume snapshots.
     pub has_restored_shards: bool,
-    /// The shard at which the patrol resumes.
+    /// The shard at which the patrol (the periodic check of all shards) resumes. `None` between patrols.
     patrolled: Option<ShardId>,
-    /// How far the schedulers have come.
+    /// The search progress of each scheduler.
     searches: [scheduler::Search; scheduler::ALL.len()],
 }
 
 impl Leader {
-    /// The heartbeats are saved first at `next_save`.
+    /// Creates the state for a new term. Store heartbeats are first persisted at `next_save`.
     pub fn new(now: Instant, next_save: Instant) -> Leader {
         Leader {
             view: ClusterView::new(now),
@@ -87,7 +91,7 @@ impl Leader {
         &self.ids
     }
 
-    /// The first of `count` consecutive ids, if so many are left.
+    /// Allocates `count` consecutive ids and returns the first, or `None` if too few are reserved.
     pub fn take_ids(&mut self, count: u64) -> Option<u64> {
         let first = self.ids.start;
         if self.ids.end - first < count {
@@ -97,7 +101,7 @@ impl Leader {
         Some(first)
     }
 
-    /// Whether fewer than `count` ids are left, and no more are on their way.
+    /// Whether fewer than `count` ids are left and no reservation is in flight.
     pub fn needs_ids(&self, count: u64) -> bool {
         self.ids.end - self.ids.start < count && !self.has_asked_for_ids
     }
@@ -106,7 +110,7 @@ impl Leader {
         self.has_asked_for_ids = true;
     }
 
-    /// The proposal for ids has ended, with these or without any.
+    /// Completes the in-flight id reservation. `ids` is `None` if the proposal failed.
     pub fn receive_ids(&mut self, ids: Option<Range<u64>>) {
         self.has_asked_for_ids = false;
         if let Some(ids) = ids {
@@ -118,7 +122,8 @@ impl Leader {
         self.ids = 0..0;
     }
 
-    /// Whether the heartbeats are to be saved now. The next save is then due after `interval`.
+    /// Returns whether the store heartbeats are due to be persisted, and if so schedules the next save after
+    /// `interval`.
     pub fn take_due_save(&mut self, now: Instant, interval: Duration) -> bool {
         let is_due = now >= self.next_save;
         if is_due {
@@ -143,7 +148,7 @@ impl Leader {
         self.search.as_ref()
     }
 
-    /// Sets the round of the search for shards without a majority, and gives the last one.
+    /// Replaces the current round of the search for shards without a quorum, and returns the previous one.
     pub fn replace_search(&mut self, search: Option<Search>) -> Option<Search> {
         std::mem::replace(&mut self.search, search)
     }
@@ -152,7 +157,7 @@ impl Leader {
         self.patrolled.is_some()
     }
 
-    /// The next `count` shards of the patrol that is under way, or the first ones of a new patrol.
+    /// Returns the next `count` shards of the current patrol, or the first ones of a new patrol.
     pub fn next_of_patrol(&mut self, count: usize) -> Vec<ShardId> {
         let from = self.patrolled.unwrap_or(ShardId(0));
         let mut shards = self.view.shards.range(from..).map(|(shard, _)| *shard);
@@ -161,7 +166,7 @@ impl Leader {
         part
     }
 
-    /// The progress of the `nth` of [`scheduler::ALL`].
+    /// Returns the search progress of the `nth` scheduler in [`scheduler::ALL`].
     pub fn scheduler_search(&mut self, nth: usize) -> &mut scheduler::Search {
         &mut self.searches[nth]
     }

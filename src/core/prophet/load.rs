@@ -1,10 +1,10 @@
-//! Spreads the requests of busy shards: it splits a shard that takes most of them, and moves the leaders of such shards
-//! apart. Stores report samples of the keys that they serve.
+//! Load-based scheduling: splits a shard that receives a large share of the requests, and spreads the leaders of busy
+//! shards across stores. Request rates are estimated from key samples that the stores report.
 //!
 //! Invariants:
-//! - a split leaves each half a fair part of the requests that came after its boundary was chosen, so neither one hot
-//!   key nor ascending keys cause one;
-//! - a leadership moves only if both stores end with less than the giver had, so no move is undone.
+//! - a split must give each half a fair share of the requests that arrived after the split key was chosen, so neither a
+//!   single hot key nor sequential keys cause a split;
+//! - a leader moves only if both stores end up with less load than the source had, so no move is undone.
 
 use std::collections::BTreeMap;
 
@@ -17,18 +17,21 @@ use crate::{
     wire::{Activity, BoundaryOrder, HotKey},
 };
 
-/// A shard is split after so many heartbeats over `split-load`.
+/// Number of consecutive heartbeat intervals that a shard must exceed `split-load` before it is split.
 const HOT_ROUNDS: u32 = 5;
-/// A shard with this part of `split-load` is busy: it is not merged, and its leader is placed by load.
+/// Fraction of `split-load` at which a shard counts as busy. A busy shard is not merged, and its leader is placed by
+/// load.
 const BUSY_PART: f64 = 0.25;
-/// A shard is split if it has this many times the requests that each store would have on average.
+/// A shard is split only if its request rate exceeds this multiple of the average rate per store.
 const SHARE_MAX: f64 = 1.5;
-/// Each half of a split gets at least this part of the requests.
+/// Minimum fraction of a shard's requests that each half of a split must receive.
 const HALF_MIN: f64 = 0.25;
-/// The taker of a leadership ends with at most this part of the giver's requests. Samples are not exact.
+/// After a leader transfer, the target's request rate must be at most this fraction of the source's rate before it. The
+/// margin allows for sampling error.
 const MOVE_GAIN: f64 = 0.8;
 
-/// The key that parts these requests most evenly, if it leaves each side enough.
+/// Returns the key that divides the requests most evenly, or `None` if one side would get less than `HALF_MIN` of
+/// `rate`.
 fn middle(keys: &BTreeMap<Bytes, f64>, rate: f64) -> Option<Bytes> {
     let smaller_halves = keys.iter().scan(0.0, |before: &mut f64, (key, own)| {
         let smaller = before.min(rate - *before);
@@ -40,7 +43,7 @@ fn middle(keys: &BTreeMap<Bytes, f64>, rate: f64) -> Option<Bytes> {
 }
 
 impl Prophet {
-    /// Takes a store's report, and gives the orders for the shards that it leads.
+    /// Records a store's activity report, and returns the split and merge orders for the shards that it leads.
     pub(super) fn hear_activity(&mut self, mut activity: Activity) -> Vec<BoundaryOrder> {
         let store = activity.store;
         if !self.leader.view().stores.contains_key(&store) {
@@ -64,7 +67,8 @@ impl Prophet {
         orders
     }
 
-    /// Judges the reports, once for each heartbeat of a shard.
+    /// Evaluates the activity reports once per shard heartbeat interval, to find hot shards to split and busy leaders
+    /// to move.
     pub(super) fn follow_load(&mut self) {
         let Some(cluster) = self.look().filter(|_| self.now >= self.leader.view().traffic.next_round) else { return };
         let (split_load, merge_after) = (cluster.settings.split_load as f64, cluster.settings.merge_after);
@@ -103,7 +107,7 @@ impl Prophet {
                 && let Some(part) = traffic.smaller_part(shard, &candidate)
             {
                 if part < HALF_MIN {
-                    // The requests have moved on, so the next round chooses another boundary.
+                    // The load has shifted, so drop the candidate. The next round chooses a new split key.
                     continue;
                 }
                 traffic.splits.push(BoundaryOrder { shard, version, split_key: Some(candidate.key.clone()) });
@@ -117,7 +121,8 @@ impl Prophet {
         }
     }
 
-    /// The move that relieves the busiest store most. One is under way at a time, since samples follow slowly.
+    /// Returns the leader transfer that relieves the busiest store most. Only one runs at a time, because samples
+    /// reflect a move with a delay.
     fn busy_leader_to_move(&self) -> Option<(ShardId, OperatorDraft)> {
         let cluster = self.look().filter(|cluster| cluster.limit_reached(Kind::BalanceLeaders).is_none())?;
         let mut busy = Vec::new();

@@ -1,10 +1,10 @@
-//! New members of Prophet's group: a node asks to join, becomes a learner, and is promoted when it has caught up.
+//! Adds members to Prophet's group: a node requests to join, becomes a learner, and is promoted once it has caught up.
 //! [`super::removal`] removes members.
 //!
-//! A data folder that asks again gets its old id only while it is a learner that has acknowledged nothing, since it
-//! cannot have voted then. A new folder under the name of a member takes its place with a new id. The leader first
-//! waits until it has lost contact with the old replica, and removes that one, so that it never votes beside its
-//! successor.
+//! A data directory that repeats its join request gets its old id back only while it is a learner that has acknowledged
+//! nothing, since it cannot have voted then. A new data directory with an existing member's name replaces that member
+//! under a new id. The leader first waits until it has lost contact with the old replica and removes it, so that the
+//! two never both vote.
 
 use super::{
     MetaMachine, Prophet, Send, Ticket, Waiting,
@@ -17,7 +17,8 @@ use crate::{
     wire::{JoinReply, JoinRequest, MemberInfo},
 };
 
-/// Members of Prophet's group: far more than it needs. Any node may ask to join.
+/// Maximum number of members in Prophet's group, far more than it needs. A limit is needed because any node may request
+/// to join.
 const MEMBERS_MAX: usize = 64;
 
 impl Prophet {
@@ -32,7 +33,7 @@ impl Prophet {
         self.next_ready.send_before_commit.push(Send::JoinReply { ticket, reply });
     }
 
-    /// The answer to a join request; `None` if the node can be added now.
+    /// Validates a join request. Returns the response to send, or `None` if the node can be added now.
     fn check_join(&mut self, JoinRequest { member, build }: &JoinRequest) -> Option<JoinReply> {
         let Some(meta) = self.meta().filter(|_| self.group.leads()) else {
             return Some(JoinReply::NotLeader(self.leader_peer()));
@@ -57,7 +58,7 @@ impl Prophet {
         if meta.is_folder_removed(member.node) {
             return Some(JoinReply::removed());
         }
-        // Before a member of the same name is replaced, so that a refused node removes nobody.
+        // Check access before replacing a member of the same name, so that a rejected node cannot remove anyone.
         match self.check_entry(meta, member.node) {
             Entry::Allowed => {}
             Entry::Later => return Some(JoinReply::Later("the cluster may be getting its first user".into())),
@@ -97,7 +98,7 @@ impl Prophet {
         JoinReply::Joined { cluster: meta.cluster(), id }
     }
 
-    /// Promotes one learner at a time, since raft-rs takes one membership change at once.
+    /// Promotes one caught-up learner per call, since raft-rs allows only one pending membership change.
     pub(super) fn promote_members(&mut self) {
         let caught_up = self.group.status().caught_up;
         let Some(meta) = self.meta() else { return };

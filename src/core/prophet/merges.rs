@@ -1,10 +1,10 @@
-//! Orders merges, and drops the shards that have ended.
+//! Schedules shard merges, and drops merged shards from the metadata.
 //!
 //! Invariants:
-//! - a shard has ended only if a descriptor with a higher version contains its first key. First keys never change, so
-//!   that proves it, however old both reports are;
-//! - a merge cannot be called off, so it is ordered only while both shards have all their replicas;
-//! - a merged shard is at most half full and not busy, so that no split undoes the merge.
+//! - a shard counts as merged only if a descriptor with a higher version contains its first key. First keys never
+//!   change, so this proof holds however stale both reports are;
+//! - a merge cannot be cancelled, so it is ordered only while both shards have all their replicas;
+//! - the result of a merge is at most half full and not busy, so that no split undoes the merge.
 
 use std::time::Duration;
 
@@ -17,14 +17,15 @@ use crate::{
     wire::{BoundaryOrder, Leaderless, ProphetReply, ShardHeartbeat},
 };
 
-/// Shards that take part in merges at once.
+/// Maximum number of shards involved in merges at the same time.
 const MERGING_MAX: Threshold<usize> = threshold!("merging-shards", 256);
-/// A merge that is not reported after so many heartbeats of a shard may be ordered again.
+/// A merge may be ordered again if it has not been reported after this many shard heartbeat intervals.
 const HEARTBEATS_OF_PATIENCE: u32 = 3;
 
-/// A shard that has ended, and its first key.
+/// The id and first key of a shard that was merged away.
 type Ended = (ShardId, Vec<u8>);
 
+/// Whether the descriptor `newer` proves that `older` was merged away.
 fn ends(newer: &Shard, older: &Shard) -> bool {
     let is_newer = newer.epoch.version > older.epoch.version;
     planted!(DropAnyVersion, let is_newer = true);
@@ -34,7 +35,7 @@ fn ends(newer: &Shard, older: &Shard) -> bool {
 }
 
 impl Prophet {
-    /// The known shards whose end this descriptor proves.
+    /// Returns the known shards that the descriptor `shard` proves to have been merged away.
     pub(super) fn ended_by(&self, shard: &Shard) -> Vec<Ended> {
         let Some(meta) = self.meta() else { return Vec::new() };
         let ended = |other: &Shard| ends(shard, other).then(|| (other.id, other.range.start.clone()));
@@ -43,7 +44,8 @@ impl Prophet {
         within.filter_map(ended).collect()
     }
 
-    /// Whether a shard that a store reports has ended. If that is news, it is added to `ended`.
+    /// Whether a reported shard was merged away. If the metadata does not record that yet, also appends the shard to
+    /// `ended`.
     pub(super) fn has_ended(&mut self, shard: &Shard, ended: &mut Vec<Ended>) -> bool {
         let Some(meta) = self.meta() else { return false };
         if meta.dropped(shard.id).is_some() {
@@ -58,14 +60,16 @@ impl Prophet {
         has_ended
     }
 
-    /// Whether a known descriptor proves the end of `shard`. That of a recovery is only a plan until it is reported.
+    /// Whether a known descriptor proves that `shard` was merged away. A descriptor created by a recovery does not
+    /// count until a leader reports it, since it is only a plan.
     fn is_covered(&self, shard: &Shard) -> bool {
         let owner = self.meta().and_then(|meta| meta.shard_of(&shard.range.start));
         owner.is_some_and(|owner| ends(owner, shard) && !self.is_being_recovered(owner.id))
             && self.was_given(shard.id.0)
     }
 
-    /// A replica without a leader may be the only one that shows a merge, or be left over from one.
+    /// Detects merges from a store's leaderless replicas. Such a replica may be the only evidence of a merge, or a
+    /// leftover from one.
     pub(super) fn hear_leaderless(&mut self, replicas: &[Leaderless]) {
         let Some(meta) = self.meta() else { return };
         let (mut grown, mut ended) = (Vec::new(), Vec::new());
@@ -91,7 +95,8 @@ impl Prophet {
         }
     }
 
-    /// After a turn: forgets the heartbeats of dropped shards. An earlier leader may have proposed to drop them.
+    /// Removes dropped shards from the leader's view after a turn. This includes shards that a previous leader proposed
+    /// to drop.
     pub(super) fn forget_dropped(&mut self) {
         let Some(meta) = self.group.machine() else { return };
         let is_outdated = self.leader.view().shards.len() > meta.shards().len();
@@ -105,7 +110,8 @@ impl Prophet {
         }
     }
 
-    /// The heartbeats of the shard before `right` and of `right`, or the reason why these cannot be merged now.
+    /// Returns the heartbeats of `right`'s left neighbour and of `right`, or the reason why the two cannot be merged
+    /// now.
     fn pair(&self, right: &Shard) -> Result<(&ShardHeartbeat, &ShardHeartbeat), String> {
         let (meta, cluster) = self.meta().zip(self.look()).ok_or("Prophet has not started")?;
         if !self.sought().is_empty() {
@@ -122,7 +128,8 @@ impl Prophet {
         Ok((left?, right?))
     }
 
-    /// Whether an administrator may merge the shard that begins at `key`. Its leader judges its size.
+    /// Checks whether an administrator may merge the shard that starts at `key` into its left neighbour. The shard's
+    /// leader enforces the limit on the shard's own size.
     pub(super) fn may_merge(&self, key: &[u8]) -> ProphetReply {
         let meta = self.meta().expect("checked by request");
         let Some(right) = meta.shard_of(key).filter(|_| self.has_heard_enough()) else {
@@ -142,7 +149,7 @@ impl Prophet {
         }
     }
 
-    /// Orders the merges of some of the idle shards that `store` leads. No shard takes part in two.
+    /// Returns merge orders for the eligible `idle` shards led by `store`. No shard takes part in two merges at once.
     pub(super) fn order_merges(&mut self, store: StoreId, idle: &[(ShardId, u64)]) -> Vec<BoundaryOrder> {
         let (now, interval) = (self.now, self.shard_heartbeat_interval());
         let patience = interval * HEARTBEATS_OF_PATIENCE;
@@ -165,12 +172,13 @@ impl Prophet {
         orders
     }
 
-    /// The shard into which an idle one is to be merged now.
+    /// Returns the left neighbour into which the idle `shard` should be merged now, if any.
     fn partner(&self, store: StoreId, shard: ShardId, version: u64, patience: Duration) -> Option<ShardId> {
         let (meta, ordered) = (self.meta()?, &self.leader.view().merges.ordered);
         let settings = meta.settings();
         let known = meta.shards().get(&shard).filter(|known| known.epoch.version == version)?;
-        // Shards that an older build has created do not know that their boundary is to stay.
+        // Check for initial split keys here, because shards created by an older build do not record that their boundary
+        // is pinned.
         let is_initial = meta.is_initial(known, &self.config.initial_split_keys);
         planted!(MergePinned, let is_initial = false);
         if ordered.len() >= MERGING_MAX.get() || settings.merge_after.is_zero() || is_initial {
@@ -188,7 +196,7 @@ impl Prophet {
     }
 }
 
-/// The reason why a shard cannot take part in a merge now.
+/// Returns the reason why a shard cannot take part in a merge now, if any.
 fn trouble(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Option<String> {
     let shard = &heartbeat.route.shard;
     if cluster.view.operators.get(shard.id).is_some() {

@@ -1,17 +1,19 @@
-//! Prophet places replicas and gives out ids, like TiKV's PD. A small raft group holds the metadata: ids, stores,
-//! shards, members, settings. Its leader also has a view of the running cluster, from heartbeats, and decides on
-//! changes.
+//! Prophet places replicas and allocates ids, like TiKV's PD. A small raft group replicates the cluster metadata: ids,
+//! stores, shards, members and settings. The group's leader also builds an in-memory view of the running cluster from
+//! heartbeats, and makes all scheduling decisions.
 //!
-//! Prophet is a value like the store, with `step`, `ready` and `advance`. The two exchange messages only.
+//! Like the store, Prophet is a plain state machine driven by `step`, `ready` and `advance`. The two interact only
+//! through messages.
 //!
 //! Invariants:
-//! - an id is given once, and later ids are greater. They come from a replicated counter, and a leader gives only ids
-//!   that it took from there itself;
-//! - each order names the epoch on which it was decided, so that a late order or one of an old leader is void;
-//! - nothing is destroyed because Prophet does not know it;
-//! - every removal of a voter or a store passes the guard in `guard.rs`;
-//! - decisions follow the settings of the cluster and never the leader's own file, except for the [`access`] rules;
-//! - the view starts empty with each leader, and nothing is moved before most stores have reported.
+//! - an id is allocated only once, and later ids are greater. Ids come from a replicated counter, and a leader
+//!   allocates only ids that it has reserved itself;
+//! - each order carries the epoch on which it was based, so a delayed order or one from a deposed leader is ignored;
+//! - nothing is destroyed merely because Prophet does not know about it;
+//! - every removal of a voter or a store passes the safety checks in `guard.rs`;
+//! - decisions follow the replicated cluster settings, never the leader's own configuration file, except for the
+//!   [`access`] rules;
+//! - each leader starts with an empty view, and moves nothing until most stores have reported.
 
 mod access;
 mod activity;
@@ -70,30 +72,33 @@ use crate::{
     wire::{JoinReply, Leaderless, MemberInfo, ProphetReply, RaftMessage, StoreHeartbeat},
 };
 
-/// Ids that a leader takes from the counter at once. It never uses those that are left when it loses the leadership.
+/// Number of ids that a leader reserves from the replicated counter per proposal. Ids still unused when the leader
+/// steps down are discarded.
 const IDS_AT_ONCE: Threshold<u64> = threshold!("reserved-ids", 1024);
-/// Heartbeats of a store between two writes of all last heartbeats.
+/// How often the leader persists the latest store heartbeats, in store heartbeat intervals.
 const HEARTBEATS_PER_SAVE: u32 = 6;
-/// The interval at which the schedulers run and silent stores are looked for.
+/// How often the leader runs the schedulers and checks for unresponsive stores.
 const SCHEDULE_EVERY: Duration = Duration::from_millis(100);
 
-/// A request that waits for a proposal, or for a round that confirms the leader.
+/// A request that is waiting for a proposal to be applied, or for a quorum to confirm the leadership.
 enum Waiting {
     Register(Ticket),
+    /// A heartbeat from an unknown store, which only a confirmed leader may reject.
     Unknown(Ticket, NodeToken, StoreHeartbeat, Vec<Leaderless>),
     Question(Ticket, policy::Question),
     Join(Ticket, MemberInfo),
+    /// A reservation of more ids from the replicated counter.
     Ids,
     Admin(Ticket),
-    /// A user is added, replaced or removed. The first administrator has no ticket.
+    /// Adds, replaces or removes a user. The ticket is `None` when Prophet itself adds the first administrator.
     UserChange(Option<Ticket>),
-    /// The removal of a member, and the administrator who asked for it, if one did.
+    /// Removes a member. The ticket is `Some` if an administrator requested the removal.
     Removal(Option<Ticket>, MemberInfo),
-    /// Prophet proposed it by itself.
+    /// A proposal made by Prophet itself, which needs no response.
     NoRequest,
 }
 
-/// A member of Prophet's group.
+/// One member of Prophet's raft group.
 pub struct Prophet {
     group: Group<MetaMachine>,
     incarnation: Incarnation,
@@ -107,16 +112,17 @@ pub struct Prophet {
     ticks: u64,
     next_schedule: Instant,
     next_patrol: Instant,
-    /// Whether this member is to go on without the others.
+    /// Set while this member is rebuilding the group with itself as the only member, after a quorum loss or a restore.
     survivor: Option<survivor::Survivor>,
     callers: survivor::Callers,
     ended: Option<Ended>,
     next_ready: ProphetReady,
+    /// Whether `ready` has run the raft group since the last `advance`.
     turned: bool,
 }
 
 impl Prophet {
-    /// Writes the first member of a new cluster, with the first settings.
+    /// Writes the initial state of a new cluster's first member, including the initial settings.
     pub fn write_founding(
         cluster: ClusterId,
         founder: &MemberInfo,
@@ -129,18 +135,20 @@ impl Prophet {
         Group::write_first(ShardId::METADATA, founder.id, &peers, &machine, batch)
     }
 
-    /// Writes a member that was taken in and waits for its snapshot.
+    /// Writes the initial state of a member that has joined the group and is waiting for its first raft snapshot.
     pub fn write_joined(id: ReplicaId, batch: &mut Batch) {
         Group::<MetaMachine>::write_uninitialised(ShardId::METADATA, id, 0, batch);
     }
 
-    /// Removes the log of a member that was replaced, in the batch of [`Self::write_joined`]. A leader has taken its node
-    /// in again, so the metadata have another copy. The first snapshot replaces their rows.
+    /// Erases the log of a member that was replaced. Must share a batch with [`Self::write_joined`].
+    ///
+    /// This is safe because a leader has readmitted the node, so another copy of the metadata exists. The first raft
+    /// snapshot replaces the metadata rows.
     pub fn erase_replaced(batch: &mut Batch) -> Result<(), EngineError> {
         Group::<MetaMachine>::erase_unopened(ShardId::METADATA, batch)
     }
 
-    /// Opens the member from `view`.
+    /// Opens the member from its persisted state in `view`, and campaigns immediately if it is the only voter.
     pub fn open(
         now: Instant,
         incarnation: Incarnation,
@@ -153,7 +161,7 @@ impl Prophet {
         Ok(prophet)
     }
 
-    /// As [`Self::open`], but not even the only voter campaigns, so that the log stays as the folder has it.
+    /// Opens the member without campaigning, even if it is the only voter, so that the persisted log stays unchanged.
     pub fn open_idle(
         now: Instant,
         incarnation: Incarnation,
@@ -183,12 +191,13 @@ impl Prophet {
         })
     }
 
-    /// Takes an input. It never blocks and never reads the disk.
+    /// Processes one input. Never blocks and never reads the disk.
     pub fn step(&mut self, now: Instant, input: Input) {
         self.now = self.now.max(now);
-        // The only voter leads from the moment at which it is opened.
+        // A sole voter is already the leader when it is opened, so check before the first input too.
         self.notice_leadership();
-        // Before the input, so that no request for another first user can overtake it.
+        // Propose the first administrator before handling the input, so that no request can create another first user
+        // ahead of it.
         self.add_first_admin();
         match input {
             Input::Tick => self.tick(),
@@ -208,7 +217,7 @@ impl Prophet {
     fn step_raft(&mut self, cluster: ClusterId, from: Option<Box<MemberInfo>>, message: RaftMessage) {
         let sender = message.from.replica;
         if let Some(meta) = self.meta() {
-            // The message may be older than this node's own cluster.
+            // The node may have accepted the message before it knew its own cluster id, so check the id here.
             if !cluster.is_none() && cluster != meta.cluster() {
                 return;
             }
@@ -248,7 +257,7 @@ impl Prophet {
         }
     }
 
-    /// Makes a [`Leader`] when this member begins to lead, and drops it when the member steps down.
+    /// Creates the [`Leader`] state when this member becomes leader, and drops it when the member steps down.
     fn notice_leadership(&mut self) {
         let leads = self.group.leads();
         if self.leader.is_held() == leads {
@@ -284,7 +293,7 @@ impl Prophet {
         self.store_heartbeat_interval() * HEARTBEATS_PER_SAVE
     }
 
-    /// Writes the last heartbeats of the stores from time to time.
+    /// Periodically persists the latest store heartbeats in the replicated metadata.
     fn save_heartbeats(&mut self) {
         let interval = self.save_interval();
         if !self.leader.get_mut().take_due_save(self.now, interval) {
@@ -305,7 +314,8 @@ impl Prophet {
         taken
     }
 
-    /// Asks a majority whether this member still leads, as for a read.
+    /// Starts a read-index round to confirm that this member is still the leader. Returns false if the round cannot
+    /// start.
     fn confirm(&mut self, waiting: Waiting) -> bool {
         self.next_token += 1;
         let taken = self.group.read(self.next_token, false).is_ok();
@@ -327,16 +337,17 @@ impl Prophet {
             || !self.next_ready.facts.is_empty()
     }
 
-    /// Fills `batch`, and gives the messages. The batch must be committed and [`Self::advance`] called before the next
-    /// input.
+    /// Adds this turn's writes to `batch` and returns the outgoing messages. The caller must commit the batch and call
+    /// [`Self::advance`] before the next input.
     pub fn ready(&mut self, batch: &mut Batch) -> Result<ProphetReady, EngineError> {
         self.open_successor(batch.view())?;
         let mut out = std::mem::take(&mut self.next_ready);
         let had_metadata = self.meta().is_some();
         let ready = self.group.ready(batch)?;
         if !had_metadata && self.is_migrating() {
-            // This member has joined a cluster that runs an older release. It neither keeps nor acknowledges the
-            // snapshot, so it never becomes a voter that the group would miss, nor a leader that migrates the others.
+            // This member has joined a cluster that runs an older release. Discard the snapshot without acknowledging
+            // it, so that the member never becomes a voter that the quorum depends on, or a leader that migrates the
+            // other members.
             *batch = Batch::new(batch.view().clone());
             self.ended = Some(Ended::OldCluster);
             return Ok(ProphetReady::default());
@@ -362,7 +373,7 @@ impl Prophet {
         Ok(out)
     }
 
-    /// The batch of the last [`Self::ready`] is committed. Gives messages that may leave now.
+    /// Reports that the batch of the last [`Self::ready`] is committed. Returns the messages that can now be sent.
     pub fn advance(&mut self) -> Vec<Send> {
         if !std::mem::take(&mut self.turned) {
             return Vec::new();
@@ -405,8 +416,8 @@ impl Prophet {
             }
             Waiting::Register(ticket) => {
                 if let Some(leader) = self.leader.held_mut() {
-                    // The registration took ids after those that are left here. Later ids must be greater, because
-                    // stores recognise a late replica by its id.
+                    // The registration consumed ids greater than this leader's reserved ones, so discard those. Ids
+                    // must keep increasing, because stores recognise a stale replica by its id.
                     leader.discard_ids();
                     self.refill_ids();
                     if let Outcome::Applied(Reply::Store(store)) = outcome {
@@ -423,7 +434,7 @@ impl Prophet {
         }
     }
 
-    /// A majority confirmed this leader, so the request that waited for it is answered.
+    /// Responds to the request that was waiting under `token`, once a quorum has confirmed the leadership.
     fn confirmed(&mut self, token: u64) -> Option<Send> {
         let (ticket, reply) = match self.waiting.remove(&token)? {
             Waiting::Unknown(ticket, ..) if !self.leader.is_held() => {
@@ -465,21 +476,21 @@ impl Prophet {
         }
     }
 
-    /// This member.
+    /// Returns this member's replica id.
     pub fn replica(&self) -> ReplicaId {
         self.group.replica()
     }
 
-    /// The reason why this member takes part no more. Then the driver stops.
+    /// Returns why this member has left the group, if it has. The driver then stops.
     pub fn ended(&self) -> Option<Ended> {
-        // The member that goes on after a restore does so even if its own log removes it.
+        // The surviving member of a restore keeps running even if its own log contains its removal.
         if self.survivor.is_some() {
             return None;
         }
         self.ended.or(self.end_of(self.group.replica())).or(self.group.fork().map(Ended::Forked))
     }
 
-    /// Prophet's state for publication.
+    /// Returns the status that the node publishes to its other tasks.
     pub fn status(&self) -> ProphetStatus {
         let status = self.group.status();
         ProphetStatus {

@@ -1,10 +1,11 @@
-//! Operators: planned changes of a shard, step by step. Each step is one raft change. The shard's leader gets it with
-//! the answers to its heartbeats, until a heartbeat shows that it is done. (PD's operators.)
+//! Operators, as in PD: planned changes to a shard, executed step by step. Each step is one membership change or leader
+//! transfer. Prophet sends the current step to the shard's leader in heartbeat responses until a heartbeat shows that
+//! the step is done.
 //!
 //! Invariants:
 //! - a shard has at most one operator;
-//! - an operator ends when the membership changes in another way than by its steps, or at its deadline;
-//! - each order names the `conf_ver` on which it was decided, so that a late one is void.
+//! - an operator ends at its deadline, or when the membership changes other than through its own steps;
+//! - each order carries the `conf_ver` on which it was based, so a delayed order is ignored.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -19,24 +20,25 @@ use crate::{
     wire::{OperatorEnd, OperatorInfo, ShardHeartbeat, ShardOrder, ShardStep},
 };
 
-/// Ended operators that are remembered.
+/// Maximum number of finished operators kept for display.
 const RECENT_MAX: usize = 256;
 
-/// A step that needs nothing but a quorum is given up after this time, and the shard is checked again.
+/// Timeout for a step that needs only a quorum. After it, the operator is cancelled and the shard is checked again.
 const STEP_PATIENCE: Duration = Duration::from_secs(10);
 
-/// The kind of an operator, which decides its limit.
+/// The purpose of an operator, which determines the concurrency limit that applies to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
-    /// Something is wrong with the shard. Limit: `replica-schedule-limit`.
+    /// Repairs a shard with missing, surplus or failed replicas. Limited by `replica-schedule-limit`.
     Repair,
-    /// Leaderships are uneven. Limit: `leader-schedule-limit`.
+    /// Moves a leader to balance the stores. Limited by `leader-schedule-limit`.
     BalanceLeaders,
-    /// Replicas are uneven. Limit: `resource-schedule-limit`.
+    /// Moves a replica to balance the stores. Limited by `resource-schedule-limit`.
     BalanceShards,
-    /// The shard's replicas could be further apart. Limit: `resource-schedule-limit`, together with the kind before.
+    /// Spreads a shard's replicas over more failure domains. Shares `resource-schedule-limit` with
+    /// [`Kind::BalanceShards`].
     Location,
-    /// An administrator asked for it. No limit.
+    /// Requested by an administrator. Not limited.
     Admin,
 }
 
@@ -58,43 +60,43 @@ impl fmt::Display for Kind {
     }
 }
 
-/// A planned change of a shard.
+/// A planned change to a shard, as a sequence of steps.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operator {
-    /// Its kind.
+    /// The purpose of the operator.
     pub kind: Kind,
-    /// Its steps in order.
+    /// The steps, in execution order.
     pub steps: Vec<ShardStep>,
-    /// The number of steps that are done.
+    /// The number of completed steps.
     pub done: usize,
-    /// The reason.
+    /// Why the operator was created, for logs and administrators.
     pub reason: String,
-    /// The time of the decision.
+    /// When the operator was created.
     pub since: Instant,
-    /// The time at which the present step began.
+    /// When the current step began.
     pub step_since: Instant,
-    /// The `conf_ver` on which the next step is decided.
+    /// The `conf_ver` that the shard must have for the next step to apply.
     pub conf_ver: u64,
 }
 
-/// The progress that a heartbeat shows.
+/// An operator's progress, as shown by a shard heartbeat.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Progress {
     /// The next step is not done yet.
     Runs,
     /// All steps are done.
     Finished,
-    /// The membership changed in another way.
+    /// The membership was changed by something other than this operator.
     Overtaken,
 }
 
 impl Operator {
-    /// The next order for the shard's leader.
+    /// Returns the order that tells the shard's leader to execute the current step.
     pub fn order(&self, shard: ShardId) -> ShardOrder {
         ShardOrder { shard, conf_ver: self.conf_ver, step: self.steps[self.done] }
     }
 
-    /// Compares the operator with a heartbeat.
+    /// Advances past the steps that `heartbeat` shows as done, and returns the operator's progress.
     pub fn observe(&mut self, heartbeat: &ShardHeartbeat, now: Instant) -> Progress {
         let conf_ver = heartbeat.route.shard.epoch.conf_ver;
         while let Some(step) = self.steps.get(self.done).filter(|step| is_done(step, heartbeat)) {
@@ -103,14 +105,15 @@ impl Operator {
             self.step_since = now;
         }
         match self.steps.get(self.done) {
-            // Another change may have had the effect of the last step: then that is done too.
+            // An unrelated change may have had the effect of the last step. That counts as finished too.
             None => Progress::Finished,
             Some(_) if conf_ver == self.conf_ver => Progress::Runs,
             Some(_) => Progress::Overtaken,
         }
     }
 
-    /// The time limit of the present step. Only a learner that catches up may take long.
+    /// Returns the timeout of the current step. Only a promotion, which waits for the learner to catch up, gets the
+    /// longer `catch_up`.
     fn patience(&self, catch_up: Duration) -> Duration {
         match self.steps.get(self.done) {
             Some(ShardStep::Put(peer)) if peer.role == PeerRole::Voter => catch_up,
@@ -118,7 +121,7 @@ impl Operator {
         }
     }
 
-    /// The replica that the next step adds or promotes.
+    /// Returns the replica that the current step adds or promotes, if any.
     pub fn puts(&self) -> Option<&Peer> {
         match self.steps.get(self.done)? {
             ShardStep::Put(peer) => Some(peer),
@@ -126,12 +129,12 @@ impl Operator {
         }
     }
 
-    /// The stores that its steps name.
+    /// Returns the stores involved in the operator's steps.
     fn stores(&self) -> impl Iterator<Item = StoreId> {
         self.steps.iter().map(|(ShardStep::Put(peer) | ShardStep::Remove(peer) | ShardStep::Lead(peer))| peer.store)
     }
 
-    /// The operator as administrators see it while it runs.
+    /// Describes the running operator for administrators.
     pub fn describe(&self, shard: ShardId, age_ms: u64) -> OperatorInfo {
         OperatorInfo {
             shard,
@@ -167,47 +170,47 @@ fn describe(step: &ShardStep) -> String {
     }
 }
 
-/// All operators: under way, and ended lately.
+/// All running and recently finished operators.
 #[derive(Clone, Debug, Default)]
 pub struct Operators {
     running: BTreeMap<ShardId, Operator>,
-    /// Their shards under the stores that their steps name.
+    /// Index of the running operators' shards by the stores involved in their steps.
     by_store: ByStore,
     counts: BTreeMap<Kind, u64>,
     recent: VecDeque<(OperatorInfo, Instant)>,
     begun: u64,
-    /// Ended since the last [`Self::take_ended`].
+    /// Trace events for the operators that have ended since the last [`Self::take_ended`].
     ended: Vec<Fact>,
 }
 
 impl Operators {
-    /// The operator of `shard`.
+    /// Returns the running operator of `shard`, if any.
     pub fn get(&self, shard: ShardId) -> Option<&Operator> {
         self.running.get(&shard)
     }
 
-    /// Operators under way.
+    /// Returns all running operators.
     pub fn running(&self) -> impl Iterator<Item = (&ShardId, &Operator)> {
         self.running.iter()
     }
 
-    /// Operators under way with a step on `store`, done or not.
+    /// Returns the running operators that have a step on `store`, whether completed or not.
     pub fn on(&self, store: StoreId) -> impl Iterator<Item = (ShardId, &Operator)> {
         self.by_store.of(store).map(|shard| (shard, &self.running[&shard]))
     }
 
-    /// The number of operators of a kind.
+    /// Returns the number of running operators of the given kind.
     pub fn count(&self, kind: Kind) -> u64 {
         self.counts.get(&kind).copied().unwrap_or_default()
     }
 
-    /// The shards that will get a replica on `store`.
+    /// Returns the shards for which an operator has yet to add a replica on `store`.
     pub fn coming(&self, store: StoreId) -> impl Iterator<Item = ShardId> {
         let comes = move |step: &ShardStep| matches!(step, ShardStep::Put(peer) if peer.store == store && peer.role == PeerRole::Learner);
         self.left(store, comes)
     }
 
-    /// The shards whose replica will leave `store`.
+    /// Returns the shards for which an operator has yet to remove the replica on `store`.
     pub fn going(&self, store: StoreId) -> impl Iterator<Item = ShardId> {
         self.left(store, move |step| matches!(step, ShardStep::Remove(peer) if peer.store == store))
     }
@@ -218,7 +221,7 @@ impl Operators {
         operators.map(|(shard, _)| shard)
     }
 
-    /// Starts an operator. An earlier one of the shard ends.
+    /// Starts an operator, replacing any running operator of the same shard.
     pub fn start(&mut self, shard: ShardId, operator: Operator, now: Instant) {
         assert!(!operator.steps.is_empty(), "an operator does something");
         self.end(shard, OperatorEnd::Replaced, None, now);
@@ -228,7 +231,7 @@ impl Operators {
         self.begun += 1;
     }
 
-    /// Compares the shard's operator with a heartbeat. Gives its outcome if it ended.
+    /// Advances the shard's operator according to `heartbeat`. Returns the outcome if the operator has ended.
     pub fn observe(&mut self, heartbeat: &ShardHeartbeat, now: Instant) -> Option<OperatorEnd> {
         let shard = heartbeat.route.shard.id;
         let outcome = match self.running.get_mut(&shard)?.observe(heartbeat, now) {
@@ -257,7 +260,7 @@ impl Operators {
         self.recent.truncate(RECENT_MAX);
     }
 
-    /// Ends operators that take too long, and those whose new replica `is_lost`.
+    /// Cancels operators whose current step has timed out, and those for whose new replica `is_lost` returns a reason.
     pub fn expire(
         &mut self,
         now: Instant,
@@ -275,17 +278,17 @@ impl Operators {
         }
     }
 
-    /// The ends of operators since the last call.
+    /// Returns the trace events of the operators that have ended since the last call.
     pub fn take_ended(&mut self) -> Vec<Fact> {
         std::mem::take(&mut self.ended)
     }
 
-    /// The number of operators so far.
+    /// Returns the total number of operators started by this leader.
     pub fn begun(&self) -> u64 {
         self.begun
     }
 
-    /// Running and recent operators as administrators see them.
+    /// Describes the running and the recently finished operators for administrators.
     pub fn describe(&self, now: Instant) -> (Vec<OperatorInfo>, Vec<OperatorInfo>) {
         let age = |since| now.since(since).as_millis() as u64;
         let running = self.running.iter().map(|(shard, operator)| operator.describe(*shard, age(operator.since)));

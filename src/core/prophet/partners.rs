@@ -1,11 +1,12 @@
-//! The number of shards that two stores share. Balance prefers moves that keep replicas on few sets of stores
-//! (copysets): a store's raft messages then batch, and few pairs of lost stores take the majority of a shard.
+//! Tracks how many shards each pair of stores has in common. Balancing prefers moves that keep replicas on few sets of
+//! stores (copysets). Raft messages then batch better, and fewer two-store failures cost a shard its quorum.
 
 use std::collections::BTreeMap;
 
 use crate::types::{Shard, StoreId};
 
-/// Shared shards by pair of stores, the lower id first. No count is zero.
+/// The number of shards that each pair of stores has in common, keyed with the lower store id first. Zero counts are
+/// removed.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Partners(BTreeMap<(StoreId, StoreId), u64>);
 
@@ -16,7 +17,7 @@ impl Partners {
         }
     }
 
-    /// Takes back [`Self::add`] of the same descriptor.
+    /// Undoes [`Self::add`]. `shard` must have the same peers as when it was added.
     pub fn remove(&mut self, shard: &Shard) {
         for pair in pairs(shard) {
             let count = self.0.get_mut(&pair).expect("the shard was added with these peers");
@@ -27,7 +28,7 @@ impl Partners {
         }
     }
 
-    /// The shards that `store` shares with each of `others`, added up.
+    /// Returns the sum of the number of shards that `store` has in common with each of `others`.
     pub fn affinity(&self, store: StoreId, others: &[StoreId]) -> i64 {
         let shared = |other: &StoreId| self.0.get(&(store.min(*other), store.max(*other))).copied().unwrap_or(0);
         others.iter().map(shared).sum::<u64>() as i64

@@ -1,4 +1,5 @@
-//! Places: where a store stands, by its values of the location labels. The first label counts most.
+//! Store locations. A store's location is its list of values for the location labels, with the most significant label
+//! first.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,13 +9,14 @@ use crate::{
     wire::{StoreInfo, StoreState},
 };
 
-/// The store's value of each location label; `None` where it has none.
+/// Returns the store's value for each location label, or `None` for a label that it lacks.
 pub(super) fn place<'a>(labels: &'a [String], store: Option<&'a StoreInfo>) -> impl Iterator<Item = Option<&'a str>> {
     let values = store.map(|store| &store.labels[..]).unwrap_or_default();
     labels.iter().map(move |name| values.iter().find(|(label, _)| label == name).map(|(_, value)| value.as_str()))
 }
 
-/// The number of places that stores in use have: by no label, by the first label, by the first two, and so on.
+/// Counts the distinct locations of the Up stores. Element `n` of the result considers only the first `n` location
+/// labels.
 pub(super) fn count(settings: &ClusterSettings, stores: &BTreeMap<StoreId, StoreInfo>) -> Vec<usize> {
     let up = || stores.values().filter(|store| store.state == StoreState::Up);
     let labels = settings.placement_labels(up().all(|store| has_zone(&store.labels)));

@@ -1,5 +1,7 @@
-//! Questions for users and settings. A deposed leader would answer with old ones, and a removed user would come back.
-//! So the leader first asks a majority, unless the sender has the answer already.
+//! Linearizable reads of users and settings.
+//!
+//! A deposed leader would return stale data, which could resurrect a removed user. The leader therefore confirms its
+//! leadership with a quorum first, unless the requester's copy already matches.
 
 use super::{Prophet, Ticket, Waiting};
 use crate::{
@@ -9,17 +11,18 @@ use crate::{
     wire::{ProphetReply, ProphetRequest},
 };
 
-/// A question that waits for a majority.
+/// A read of users or settings that is waiting for a quorum to confirm the leadership.
 #[derive(Clone, Copy)]
 pub(super) enum Question {
     Settings,
     Users,
-    /// With the data folder that asks.
+    /// A read of the whole policy (users, settings and drains) by the node with the given data directory.
     Policy(NodeToken),
 }
 
 impl Prophet {
-    /// `None` if the answer follows when a majority has confirmed this leader.
+    /// Handles a read of users or settings. Returns `None` if the response is deferred until a quorum confirms the
+    /// leadership.
     pub(super) fn ask_for_policy(
         &mut self,
         ticket: Ticket,
@@ -45,13 +48,13 @@ impl Prophet {
         (!taken).then(|| ProphetReply::NotLeader(self.leader_rpc()))
     }
 
-    /// A majority has confirmed this leader.
+    /// Builds the response to a read of users or settings, after a quorum has confirmed the leadership.
     pub(super) fn answer_question(&mut self, question: Question) -> ProphetReply {
         let meta = self.meta().expect("a leader has data");
         let reply = match question {
             Question::Settings => return ProphetReply::Settings(Box::new(meta.settings().clone())),
             Question::Users => ProphetReply::Users(Some(meta.users().to_vec())),
-            // A store that took no part in Prophet's recovery may know newer users than Prophet does.
+            // Reject unknown stores: one that missed Prophet's recovery may have newer users than Prophet does.
             Question::Policy(node) if meta.store_of(node).is_none_or(|store| store.state.is_gone()) => {
                 return ProphetReply::Refused("this data folder has no store in use".into());
             }

@@ -1,8 +1,9 @@
-//! Removal of members from Prophet's group: by an administrator, or because a member that lost its data folder has a
-//! successor. Also how a founder notices that its cluster is a second one.
+//! Removes members from Prophet's group, either at an administrator's request or because a member lost its data
+//! directory and is being replaced. Also detects when a node has founded a second cluster by mistake.
 //!
-//! A member is removed only if the other voters are a healthy majority without it. It is notified at once, and whenever
-//! it calls a member that knows. Unless an administrator has removed it, its node then joins again.
+//! A member is removed only if the other voters form a healthy quorum without it. The member is notified immediately,
+//! and again whenever it contacts a member that knows of the removal. Its node then rejoins, unless an administrator
+//! removed it.
 
 use std::time::Duration;
 
@@ -13,19 +14,20 @@ use crate::{
     wire::{JoinReply, MemberInfo, ProphetReply},
 };
 
-/// After this many silent election time-outs a new data folder may take the place of a member with its name. One
-/// is enough if it has that member's address too.
+/// Number of election timeouts that a member must be unresponsive before a new data directory with the same name may
+/// replace it. One timeout is enough if the address is the same too.
 const LOST_AFTER: u32 = 3;
-/// After this many election time-outs a leader has heard from every running member.
+/// Number of election timeouts after which a new leader has had a response from every running member.
 const ACQUAINTED_AFTER: u32 = 2;
 
-/// No other cluster ends one that has ever had so many stores. A smaller one has no majority without its founder, so it
-/// stops as a whole.
+/// A cluster that has ever had this many stores never stops because another cluster contacts it. A smaller cluster has
+/// no quorum without its founder, so it stops as a whole when the founder does.
 #[doc(hidden)]
 pub const ESTABLISHED_STORES: usize = 3;
 
 impl Prophet {
-    /// `None` if the answer follows when the removal is decided.
+    /// Removes a member at an administrator's request. Returns `None` if the response is deferred until the proposal
+    /// completes.
     pub(super) fn remove_member(&mut self, ticket: Ticket, id: ReplicaId) -> Option<ProphetReply> {
         let Some(member) = self.meta().and_then(|meta| meta.member(id)).cloned() else {
             return Some(ProphetReply::Refused(format!("Prophet has no member {}", id.0)));
@@ -48,11 +50,13 @@ impl Prophet {
         self.propose_removal(Some(ticket), member, reason).err().map(ProphetReply::Later)
     }
 
-    /// A new data folder asks to join under the name of `known`, from this address.
+    /// Handles a join request from a new data directory at `peer_address` that has the name of the member `known`.
+    /// Proposes to remove the old member once it has been unresponsive long enough.
     pub(super) fn replace(&mut self, known: &MemberInfo, peer_address: &str) -> JoinReply {
         let silent = self.group.status().silent;
         let silence = silent.iter().find(|(id, _)| *id == known.id).map_or(Duration::ZERO, |(_, silence)| *silence);
-        // While the new node listens at the old one's address, the old one is not merely slow. It could not be reached.
+        // If the new node listens on the old member's address, the old member is unreachable rather than just slow, so
+        // wait less.
         let lost_after = if peer_address == known.peer_address { 1 } else { LOST_AFTER };
         if silence < self.election_timeout() * lost_after || !self.group.may_remove(known.id) {
             return JoinReply::Later(format!(
@@ -67,21 +71,22 @@ impl Prophet {
         JoinReply::Later(removed.err().unwrap_or_else(|| "the lost replica is removed first".into()))
     }
 
-    /// Another member says that `replica` was removed. A leader does not believe it, since leaders transfer their
-    /// leadership first. If it was cut off at that time, it steps down, calls the others, and hears it again.
+    /// Handles a notice from another member that `replica` was removed. A leader ignores the notice, because a leader
+    /// transfers its leadership before it is removed. If it was partitioned at the time, it will step down, contact the
+    /// others, and be notified again.
     pub(super) fn removed_from_group(&mut self, replica: ReplicaId, how: Ended) {
         if replica == self.group.replica() && !self.group.leads() {
             self.ended = Some(how);
         }
     }
 
-    /// How the member `id` has left the group, if these metadata know that it has.
+    /// Returns how the member `id` left the group, if the local metadata records its removal.
     pub(super) fn end_of(&self, id: ReplicaId) -> Option<Ended> {
         let meta = self.meta()?;
         Some(if meta.is_folder_removed(meta.removed_member(id)?.node) { Ended::Removed } else { Ended::Replaced })
     }
 
-    /// Tells the former member `id` how it has left.
+    /// Notifies the former member `id` that it was removed or replaced.
     pub(super) fn notify_removed(&mut self, address: String, id: ReplicaId) {
         self.next_ready.send_before_commit.push(match self.end_of(id) {
             Some(Ended::Replaced) => Send::Replaced { address, id },
@@ -117,9 +122,10 @@ impl Prophet {
         self.config.group.tick * self.config.group.election_ticks as u32
     }
 
-    /// The cluster `other` has a member at this address. So this node belongs to it, lost its data folder, and founded or
-    /// joined a second cluster instead of returning. For an established cluster the caller is rather a leftover of an
-    /// earlier one at the same addresses.
+    /// Handles a message from the cluster `other`, which has a member at this node's address. That suggests that this
+    /// node belongs to `other`, lost its data directory, and founded or joined a second cluster instead of rejoining,
+    /// so the member stops. An established cluster ignores the message, since the sender is more likely a leftover of
+    /// an earlier cluster at the same addresses.
     pub(super) fn called_from(&mut self, other: ClusterId) {
         let Some(meta) = self.meta() else { return };
         let is_other = !other.is_none() && other != meta.cluster();

@@ -1,4 +1,4 @@
-//! Requests of stores and routers. Only the leader answers; other members name the leader.
+//! Handles requests from stores and routers. Only the leader serves them, and other members redirect to it.
 
 use super::{Command, Prophet, Send, Ticket, Waiting, access::Entry, meta::too_old, recovery::given_up};
 use crate::{
@@ -12,9 +12,10 @@ use crate::{
     },
 };
 
-/// Ids for at most this many replicas in one request: far more than `max-replicas` allows.
+/// Maximum number of replica ids that one split may request. Far more than `max-replicas` allows.
 const SPLIT_REPLICAS_MAX: u32 = 64;
-/// Stores in use. Any node may register, and Prophet sends all stores to each of them.
+/// Maximum number of stores that are not lost or removed. A limit is needed because any node may register, and Prophet
+/// sends the full store list to each one.
 pub(super) const STORES_MAX: usize = 1024;
 
 impl Prophet {
@@ -35,7 +36,8 @@ impl Prophet {
         self.next_ready.send_before_commit.extend(reply.map(|reply| Send::Reply { ticket, reply }));
     }
 
-    /// Answers as the leader. `None` if the answer follows when something is decided.
+    /// Handles a request on the leader. Returns `None` if the response is deferred until a proposal or a quorum check
+    /// completes.
     fn serve(&mut self, ticket: Ticket, node: NodeToken, request: ProphetRequest) -> Option<ProphetReply> {
         Some(match request {
             ProphetRequest::Register(info) => return self.register(ticket, node, *info),
@@ -105,7 +107,8 @@ impl Prophet {
         })
     }
 
-    /// As [`Self::propose_for_admin`], for a command that members can read only from `version` on.
+    /// Proposes an admin command that members understand only from cluster version `version` on, or rejects it if the
+    /// cluster is older. See [`Self::propose_for_admin`].
     fn propose_since(&mut self, version: ClusterVersion, ticket: Ticket, command: &Command) -> Option<ProphetReply> {
         if self.meta()?.version() < version {
             return Some(ProphetReply::Refused(format!("this command needs {version}")));
@@ -113,18 +116,19 @@ impl Prophet {
         self.propose_for_admin(ticket, command)
     }
 
-    /// `None` if the answer follows when the command is decided.
+    /// Proposes an admin command. Returns `None` if the response is deferred until the proposal completes.
     pub(super) fn propose_for_admin(&mut self, ticket: Ticket, command: &Command) -> Option<ProphetReply> {
         self.propose_or_postpone(Waiting::Admin(ticket), command)
     }
 
-    /// `None` if `command` is proposed, or else the reply that tells its sender to try again.
+    /// Proposes `command` and returns `None`. If raft rejects the proposal, returns a response that tells the sender to
+    /// retry.
     pub(super) fn propose_or_postpone(&mut self, waiting: Waiting, command: &Command) -> Option<ProphetReply> {
         let taken = self.propose(waiting, command);
         (!taken).then(|| ProphetReply::Later("Prophet takes no proposals just now".into()))
     }
 
-    /// `None` if the answer follows when the registration is decided.
+    /// Registers a new store. Returns `None` if the response is deferred until the proposal completes.
     fn register(&mut self, ticket: Ticket, node: NodeToken, info: StoreInfo) -> Option<ProphetReply> {
         let meta = self.meta().expect("checked by request");
         if info.node != node {
@@ -136,21 +140,21 @@ impl Prophet {
         }
         match self.check_entry(meta, node) {
             Entry::Allowed => {}
-            // The node asks again.
+            // `NotLeader` makes the node retry.
             Entry::Later => return Some(ProphetReply::NotLeader(self.leader_rpc())),
             Entry::Refused(why) => return Some(ProphetReply::Refused(why)),
         }
         let clash = meta.stores().values().find(|known| known.raft_address == info.raft_address);
         if let Some(known) = clash {
             probe!(Prophet, "a new store registers at the address of an old one");
-            // This is no error: the folder at this address was lost, and the node returns as a new store.
+            // Not an error: the node at this address lost its data directory, and is returning as a new store.
             log::warn!(old = known.full_name(), address = known.raft_address, "a new data folder at a known address");
         }
         if meta.stores().values().filter(|store| !store.state.is_gone()).count() >= STORES_MAX {
             return Some(ProphetReply::Refused(format!("the cluster has {STORES_MAX} stores, and takes no more")));
         }
         let Some(state) = self.first_state(&info) else {
-            // The node asks again.
+            // `NotLeader` makes the node retry.
             return Some(ProphetReply::NotLeader(self.leader_rpc()));
         };
         if state == StoreState::Draining {
@@ -161,8 +165,10 @@ impl Prophet {
         (!taken).then(|| ProphetReply::NotLeader(self.leader_rpc()))
     }
 
-    /// `None` if the answer follows. A refused store ends, so only a confirmed leader may refuse one as unknown: this
-    /// member may have lost the leadership, or lack commands that an earlier leader has answered.
+    /// Handles a store heartbeat. Returns `None` if the response is deferred.
+    ///
+    /// A rejected store exits, so an unknown store is rejected only after a quorum confirms the leadership. Otherwise
+    /// this member might be deposed, or might not have applied a registration that a previous leader acknowledged.
     fn answer_store_heartbeat(
         &mut self,
         ticket: Ticket,
@@ -180,7 +186,7 @@ impl Prophet {
         }
     }
 
-    /// Answers an unknown store after a majority has confirmed this leader.
+    /// Handles the heartbeat of a previously unknown store, after a quorum has confirmed the leadership.
     pub(super) fn judge_unknown(
         &mut self,
         node: NodeToken,
@@ -198,7 +204,7 @@ impl Prophet {
         }
     }
 
-    /// The store's metadata, if its data folder is the one that asks.
+    /// Returns the store's metadata, if the store is registered to the data directory `node` that sent the request.
     fn knows(&self, node: NodeToken, info: &StoreInfo) -> Option<StoreInfo> {
         let known = self.meta()?.stores().get(&info.id)?;
         (known.node == node && info.node == node).then(|| known.clone())
@@ -236,10 +242,10 @@ impl Prophet {
             || (known.build, known.folder) != (info.build, info.folder);
         let (id, build) = (info.id, info.build);
         self.hear_leaderless(&heartbeat.leaderless);
-        // This goes by the store's last heartbeat, so it comes before the new one replaces that.
+        // `served_keys` uses the store's previous heartbeat, so call it before recording the new one.
         let served = if remnants.is_empty() { Vec::new() } else { self.served_keys(id) };
         if self.leader.view_mut().hear_store(self.now, heartbeat) {
-            // Quarantined replicas are replaced at once.
+            // Patrol immediately, so that quarantined replicas are replaced without delay.
             self.next_patrol = self.now;
         }
         self.leader.view_mut().stores.get_mut(&id).expect("it was heard just now").remnants = remnants;
@@ -248,13 +254,14 @@ impl Prophet {
         }
         let (stores, members) = (self.stores(), self.members());
         let (create, recover, seek) = (self.to_create(id), self.to_recover(id), self.sought());
-        // A node that went back to its older build must be able to open its folder again.
+        // Cap the version at the node's build, so that a node that was rolled back can still open its data directory.
         let (folder, settings) = (self.folder_version().min(build), self.settings());
         let orders = StoreOrders { stores, members, create, recover, seek, version, folder, settings };
         if served.is_empty() { ProphetReply::Store(orders) } else { ProphetReply::StoreWithServedKeys(orders, served) }
     }
 
-    /// Shards whose only replica belongs on `store`, and that no store has reported yet.
+    /// Returns the initial shards that `store` must create: those whose only replica belongs there, and that have not
+    /// reported yet.
     fn to_create(&self, store: StoreId) -> Vec<Shard> {
         let new = self.meta().into_iter().flat_map(|meta| meta.new_shards(store));
         new.filter(|shard| !self.leader.view().shards.contains_key(&shard.id)).cloned().collect()
@@ -268,14 +275,14 @@ impl Prophet {
         let may_free_a_store = heartbeats.iter().any(is_of_operator);
         for heartbeat in heartbeats {
             let Shard { id, epoch, .. } = heartbeat.route.shard;
-            // Such a leader is on a folder that has missed the restore.
+            // A leader from before the restore runs on a data directory that missed the restore, so ignore it.
             let is_fenced = heartbeat.route.leader.is_some_and(|leader| self.is_fenced(&leader));
             if is_fenced || self.has_ended(&heartbeat.route.shard, &mut ended) {
                 continue;
             }
             let known = self.meta().and_then(|meta| meta.shards().get(&id)).map(|shard| shard.epoch);
-            // An unknown shard comes from a split, for which Prophet gave the id. A new leader may not know of that
-            // yet; then it hears of the shard again.
+            // An unknown shard must come from a split, so its id must have been allocated. A new leader may not know of
+            // the allocation yet, and will then accept a later heartbeat.
             let is_wrong = known.map_or(!self.was_given(id.0), |known| epoch.is_older_than(known));
             if is_wrong || !self.leader.view_mut().hear_shard(heartbeat) {
                 probe!(Prophet, "Prophet gets an outdated heartbeat of a shard");
@@ -299,7 +306,8 @@ impl Prophet {
         orders
     }
 
-    /// Whether `id` was given: the counter is beyond it, and this leader does not keep it for later.
+    /// Whether `id` has been allocated: it is below the replicated counter, and not in this leader's unused
+    /// reservation.
     pub(super) fn was_given(&self, id: u64) -> bool {
         let next = self.meta().map_or(0, |meta| meta.next_id());
         let ids = self.leader.get().ids();
@@ -346,7 +354,7 @@ impl Prophet {
 
     pub(super) fn routes(&self) -> Vec<ShardRoute> {
         let meta = self.meta().expect("checked by request");
-        // A dead store cannot report that it lost its leaderships.
+        // Hide leaders on dead stores, which cannot report that they have lost the leadership.
         let is_alive = |leader: &Peer| self.leader.view().is_alive(leader.store, self.now);
         let routes = meta.shards().values().map(|shard| match self.leader.view().shards.get(&shard.id) {
             Some(heartbeat) => {
@@ -369,7 +377,7 @@ impl Prophet {
         }
     }
 
-    /// Quarantined replicas that are still members.
+    /// Returns the quarantined replicas that are still members of their shards.
     fn quarantined(&self) -> Vec<ReplicaId> {
         let reasons = self
             .leader

@@ -1,11 +1,11 @@
-//! The settings of the cluster, and how administrators change them.
+//! Changes to the cluster settings, and the timeouts derived from them.
 //!
-//! Stores derive their heartbeat interval from the down-times, and learn of a shorter one with the answer to their next
-//! heartbeat. So each heartbeat says when the next one follows. A store is Down only after it missed several heartbeats
-//! that it had promised, however short the down-time has become.
+//! Stores derive their heartbeat interval from the down-time settings, and learn of a shorter down-time only in the
+//! response to their next heartbeat. Each heartbeat therefore announces the interval until the next one. A store is
+//! marked Down only after missing several heartbeats at its announced interval, however short the down-time has become.
 //!
-//! Invariant: while a down-time gets shorter, the leader knows the last promise of every store. Promises are replicated
-//! when they change, and a leader that has not heard from every store refuses to shorten a down-time.
+//! Invariant: when a down-time is shortened, the leader knows the last announced interval of every store. Intervals are
+//! replicated when they change, and a leader that lacks a heartbeat from some store refuses to shorten a down-time.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::{
 };
 
 impl Prophet {
-    /// `None` if the answer follows when the change is decided.
+    /// Changes one cluster setting. Returns `None` if the response is deferred until the proposal completes.
     pub(super) fn set_setting(&mut self, ticket: Ticket, key: String, value: String) -> Option<ProphetReply> {
         if self.meta()?.has_own_settings() {
             return Some(ProphetReply::Later("Prophet's members have not shared their settings yet".into()));
@@ -38,20 +38,20 @@ impl Prophet {
         self.propose_for_admin(ticket, &Command::SetSetting { key, value: proposed })
     }
 
-    /// After a migration from data format 6, the settings of the first leader become those of the cluster.
+    /// After a migration from data format 6, replicates the first leader's settings as the cluster settings.
     pub(super) fn share_settings(&mut self) {
         let Some(meta) = self.meta().filter(|meta| meta.has_own_settings()) else { return };
         self.propose(Waiting::NoRequest, &Command::ShareSettings(Box::new(meta.settings().clone())));
     }
 
-    /// A store that may be alive although this leader has not heard from it yet.
+    /// Returns a store that may be alive but has not sent this new leader a heartbeat yet, if any.
     fn unheard_store(&self) -> Option<StoreId> {
         let meta = self.meta().filter(|_| self.now.since(self.leader.view().since) <= self.patience())?;
         let mut used = meta.stores().values().filter(|store| store.state != StoreState::Down && !store.state.is_gone());
         used.find(|store| !self.leader.view().stores.contains_key(&store.id)).map(|store| store.id)
     }
 
-    /// The silence after which the store is Down.
+    /// Returns how long the store may go without a heartbeat before it is marked Down.
     pub(super) fn store_down_time(&self, meta: &MetaMachine, store: &StoreInfo) -> Duration {
         let promised =
             self.leader.view().stores.get(&store.id).map_or(store.heartbeat(), |heard| heard.info.heartbeat());
@@ -59,17 +59,17 @@ impl Prophet {
         meta.settings().max_store_down_time.max(promised.saturating_mul(HEARTBEATS_IN_DOWN_TIME))
     }
 
-    /// The longest time that a new leader waits for heartbeats.
+    /// Returns the maximum time that a new leader waits for the first heartbeats.
     pub(super) fn patience(&self) -> Duration {
         self.store_heartbeat_interval().max(self.shard_heartbeat_interval()) * 3
     }
 
-    /// The interval between heartbeats of a store that is configured like this member.
+    /// Returns the effective store heartbeat interval, assuming that stores are configured like this member.
     pub(super) fn store_heartbeat_interval(&self) -> Duration {
         self.heartbeat_interval(self.config.store_heartbeat)
     }
 
-    /// The interval between heartbeats of a shard, likewise.
+    /// Returns the effective shard heartbeat interval, assuming that stores are configured like this member.
     pub(super) fn shard_heartbeat_interval(&self) -> Duration {
         self.heartbeat_interval(self.config.shard_heartbeat)
     }

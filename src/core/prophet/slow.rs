@@ -1,5 +1,5 @@
-//! Prophet's answers to the [conditions](super::conditions) of the stores, so that leaders leave a slow one and stay
-//! away.
+//! Connects [slow-store detection](super::conditions) to Prophet, so that leaders move off a slow store and stay away
+//! from it.
 
 use std::time::Duration;
 
@@ -10,11 +10,11 @@ use crate::{
     wire::{Condition, ProphetReply, StoreState},
 };
 
-/// The pause between two tries to move Prophet's own leader.
+/// Minimum interval between attempts to transfer Prophet's own leadership.
 const HAND_OVER_EVERY: Duration = Duration::from_secs(10);
 
 impl Prophet {
-    /// Takes the condition of a store, and answers with all verdicts.
+    /// Records a store's latency report, and responds with all stores that are marked slow.
     pub(super) fn hear_condition(&mut self, condition: Option<Condition>) -> ProphetReply {
         let is_known = |own: &Condition| self.meta().is_some_and(|meta| meta.stores().contains_key(&own.store));
         planted!(IgnoreSlowStores, let condition = None);
@@ -24,16 +24,16 @@ impl Prophet {
         ProphetReply::SlowStores(self.leader.view().conditions.verdicts(self.now))
     }
 
-    /// Follows the reports with verdicts, and leaves a node that should not lead.
+    /// Re-evaluates which stores are slow, and transfers Prophet's own leadership if this node should not lead.
     pub(super) fn judge_conditions(&mut self) {
         let Some(cluster) = self.look() else { return };
         let settings = &cluster.settings;
         let has_preference = !settings.prefer_leaders.is_empty();
-        // Without a fit preferred store the others lead, and then the near ones should.
+        // If no preferred store is fit to lead, the other stores lead, and network latency must count for them again.
         let is_preference_met =
             has_preference && cluster.usable().any(|store| cluster.handicap(store) == Handicap::None);
         let mut stores = Vec::new();
-        // A new leader knows the conditions long before the heartbeats.
+        // Include all Up stores, not just live ones: a new leader gets latency reports long before heartbeats.
         for info in cluster.stores.values().filter(|info| info.state == StoreState::Up) {
             let placement = if settings.avoid_leaders.contains(&info.name) {
                 Placement::Avoided
@@ -62,7 +62,8 @@ impl Prophet {
             Some((cluster.handicap(store), cluster.view.conditions.is_suspect(store), replica))
         };
         let own = handicap(self.group.replica()).filter(|(own, ..)| matches!(own, Handicap::Slow | Handicap::Avoided));
-        // The last leader may have handed over in order to be removed, and must not get the leadership back before.
+        // Wait after an election: the previous leader may have stepped down to be removed, and must not get the
+        // leadership back first.
         let due = self.leader.view().conditions.next_hand_over.max(self.leader.view().since + HAND_OVER_EVERY / 2);
         planted!(HandBackAtOnce, let due = self.leader.view().conditions.next_hand_over);
         let Some((own, ..)) = own.filter(|_| self.now >= due) else { return };

@@ -1,9 +1,11 @@
-//! A node that has lost its data folder returns as a new store, under the name and at the address of its old one. The
-//! old store is Down at once, so that its replicas are rebuilt, and is removed when it is empty.
+//! Handles stores that are replaced by a successor. A node that has lost its data directory returns as a new store,
+//! with the name and address of its old one. The old store is marked Down immediately, so that its replicas are
+//! rebuilt, and is removed once it is empty.
 //!
-//! It is not given up: its folder may only have been missing, and a shard that has no majority without it waits for it.
+//! The old store is not declared lost, because its data directory may only be missing temporarily. A shard that has no
+//! quorum without that store waits for it.
 //!
-//! A drain is meant for the node, whose disk may be failing. So the successor of a drained store is drained too.
+//! A drain is aimed at the node, whose disk may be failing, so the successor of a draining store is drained too.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +19,7 @@ use crate::{
 };
 
 impl Prophet {
-    /// The stores in whose place another one runs, each with that one.
+    /// Maps each store whose node now runs another store to that successor.
     pub(super) fn successors(&self) -> BTreeMap<StoreId, StoreId> {
         let in_use = || self.meta().into_iter().flat_map(|meta| meta.stores().values()).filter(|s| !s.state.is_gone());
         let mut latest: BTreeMap<_, &HeardStore> = BTreeMap::new();
@@ -27,9 +29,11 @@ impl Prophet {
         }
         let successor = |old: &StoreInfo| {
             let new = latest.get(&old.seat()).filter(|new| new.info.id != old.id)?;
-            // Two nodes that run with the same configuration both go on sending heartbeats.
+            // Require that the old heartbeats stopped before the new ones began. Two live nodes with the same
+            // configuration both keep sending them.
             let has_ended = self.leader.view().stores.get(&old.id).is_none_or(|old| old.at < new.first_at);
-            // An earlier folder may return, but its last heartbeat may also be all that is left of it.
+            // An older store may be the successor too, if its data directory has come back. Require a timeout then,
+            // since the node's latest heartbeat may just be the old directory's last one.
             let is_missed =
                 self.contact(old.id) != Contact::Answers && self.leader.view().is_alive(new.info.id, self.now);
             (has_ended && new.info.id > old.id || is_missed).then_some((old.id, new.info.id))
@@ -37,13 +41,13 @@ impl Prophet {
         in_use().filter_map(successor).collect()
     }
 
-    /// The state with which `new` is registered. `None` while a drain of its predecessor may be in the log and not
-    /// applied. The state is part of the registration, so no replica comes to the store before it.
+    /// Returns the state in which to register `new`, or `None` while a drain of its predecessor may be in the log but
+    /// unapplied. The state is part of the registration, so a store that should be draining never receives a replica.
     pub(super) fn first_state(&self, new: &StoreInfo) -> Option<StoreState> {
         let stores = self.meta()?.stores().values();
         let earlier = stores.filter(|old| !old.state.is_gone() && old.seat() == new.seat());
         let successors = self.successors();
-        // The administrator's last word was for the store that ran last.
+        // Inherit from the store that ran most recently, since the administrator's last command applied to that one.
         let Some(old) = earlier.max_by_key(|old| (!successors.contains_key(&old.id), old.id)) else {
             return Some(StoreState::Up);
         };

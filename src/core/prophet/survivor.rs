@@ -1,9 +1,9 @@
-//! Prophet's own group after most of its members were lost for good: one of them goes on alone.
+//! Recovery of Prophet's own group after a permanent quorum loss: one surviving member forms a new single-member group.
 //!
-//! It takes its whole log for committed and applies it. It may have missed splits, moves, stores, users and settings,
-//! so it takes over the [`Knowledge`] of all nodes that are left. Then it writes a group whose only member it is, and
-//! opens that one in the next turn. The lost members may have given ids that no node has heard of, so many ids are
-//! skipped. A [restore](crate::restore) from snapshots takes the same way.
+//! The survivor treats its whole log as committed and applies it. It may have missed splits, moves, stores, users and
+//! settings, so it merges in the [`Knowledge`] of all remaining nodes. It then writes a group with itself as the only
+//! member, and opens that group in the next turn. The lost members may have allocated ids that no node knows about, so
+//! the counter skips far ahead. A [restore](crate::restore) from volume snapshots uses the same procedure.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -17,24 +17,25 @@ use crate::{
     wire::{Knowledge, MemberInfo, ProphetReply, ProphetRequest, RestorePlan, RestoreReport, StoreInfo},
 };
 
-/// The time that a heartbeat spends at silent members before it reaches this one, about.
+/// Approximate time that a store spends trying unresponsive members before its heartbeat reaches this one.
 const DETOUR: Duration = Duration::from_secs(2);
 
-/// A member that is to go on alone, and who asked for that.
+/// The progress of a member that is forming a new single-member group.
 pub(super) enum Survivor {
-    /// It applies its log, and then takes over the knowledge.
+    /// Recovering from a quorum loss: the member applies its log, then merges in what the other nodes know.
     Applies(Ticket, Box<Knowledge>),
-    /// It applies its log, and then follows the plan.
+    /// Restoring from volume snapshots: the member applies its log, then follows the restore plan.
     Restores(Box<RestorePlan>),
-    /// The last batch has the new group.
+    /// The last batch contains the new group, which the next turn opens.
     IsWritten(Option<Ticket>),
 }
 
-/// The stores that have sent heartbeats to a member without a leader. No other node may know them.
+/// The stores that sent heartbeats to this member while it knew no leader. A recovery needs them, because possibly no
+/// other node knows these stores.
 pub(super) struct Callers {
-    /// The start of this member.
+    /// When this member started.
     since: Instant,
-    /// With the time of the last heartbeat.
+    /// Each store's last heartbeat, with its arrival time.
     stores: BTreeMap<StoreId, (StoreInfo, Instant)>,
 }
 
@@ -45,7 +46,7 @@ impl Callers {
 }
 
 impl Prophet {
-    /// This member does not lead, and has got `request`.
+    /// Records the sender of `request` if it is a store heartbeat and this member knows no leader.
     pub(super) fn note_caller(&mut self, node: NodeToken, request: ProphetRequest) {
         let (ProphetRequest::StoreHeartbeat(heartbeat) | ProphetRequest::StoreHeartbeatWithRemnants(heartbeat, _)) =
             request
@@ -62,12 +63,13 @@ impl Prophet {
         }
     }
 
-    /// Every store that runs sends a heartbeat to a member without a leader within this time.
+    /// Returns the time within which every running store sends a heartbeat to a member that knows no leader.
     fn calling_time(&self) -> Duration {
         self.store_heartbeat_interval() * 2 + DETOUR
     }
 
-    /// The cluster by this member's metadata, with the stores that have called.
+    /// Responds with what this member knows about the cluster: its metadata and, while it has no leader, the stores
+    /// that sent it heartbeats.
     pub(super) fn knowledge(&self) -> ProphetReply {
         let Some((meta, own)) = self.meta().zip(self.own_info()) else { return ProphetReply::NotLeader(None) };
         let mut knowledge = meta.knowledge();
@@ -82,7 +84,7 @@ impl Prophet {
         ProphetReply::Knowledge(Box::new(knowledge))
     }
 
-    /// The end of this member's log, if it knows no leader.
+    /// Responds with the position of this member's last log entry, provided that it knows no leader.
     pub(super) fn log_end(&self) -> ProphetReply {
         match self.group.leadership().0.is_none() && self.survivor.is_none() {
             true => ProphetReply::LogEnd(self.group.log_end()),
@@ -90,7 +92,8 @@ impl Prophet {
         }
     }
 
-    /// `None` if the answer follows when this member leads. `lost` are the names of lost nodes.
+    /// Starts forming a new single-member group after a quorum loss. `lost` has the names of the lost nodes. Returns
+    /// `None` if the response is deferred until this member leads the new group.
     pub(super) fn go_on_alone(
         &mut self,
         ticket: Ticket,
@@ -102,7 +105,8 @@ impl Prophet {
         }
         let members = self.meta().map(|meta| meta.members()).unwrap_or_default();
         let voters = || members.iter().filter(|member| member.voter);
-        // The request may be an old one. A member that has joined since has a higher id, and is not the lost one.
+        // The request may be stale. A member that has joined since under a lost node's name has a higher id, and is not
+        // lost.
         let newest = knowledge.members.iter().map(|member| member.id).max();
         let is_lost = |member: &MemberInfo| lost.contains(&member.name) && newest.is_none_or(|id| member.id <= id);
         let are_left = 2 * voters().filter(|member| !is_lost(member)).count() > voters().count();
@@ -114,7 +118,8 @@ impl Prophet {
         None
     }
 
-    /// Adds this member to the `report` of its folder, if it has data. `own` has its present addresses.
+    /// Adds this member's state to the restore `report` of its data directory, if it has metadata. `own` has the
+    /// member's current addresses.
     pub fn report_for_restore(&self, own: MemberInfo, report: &mut RestoreReport) {
         let Some(meta) = self.meta() else { return };
         report.member = Some((MemberInfo { id: self.replica(), ..own }, self.group.log_end()));
@@ -122,7 +127,8 @@ impl Prophet {
         report.last_id = report.last_id.max(meta.next_id());
     }
 
-    /// Starts a member that was [opened idle](Self::open_idle) in the folder `node`, whose last restore had this `plan`.
+    /// Starts a member that was [opened idle](Self::open_idle). `node` identifies its data directory, and `plan` is the
+    /// plan of that directory's last restore, if any.
     pub fn resume(&mut self, node: NodeToken, plan: Option<&RestorePlan>) {
         match plan.filter(|plan| self.replica().0 < plan.first_id()) {
             None => self.group.campaign_alone(),
@@ -134,7 +140,7 @@ impl Prophet {
         }
     }
 
-    /// Opens the new group, if the last batch has one.
+    /// Opens the new single-member group, if the previous batch wrote one.
     pub(super) fn open_successor(&mut self, view: &View) -> Result<(), EngineError> {
         let Some(Survivor::IsWritten(ticket)) = self.survivor else { return Ok(()) };
         self.survivor = None;
@@ -148,13 +154,13 @@ impl Prophet {
         Ok(())
     }
 
-    /// Writes the new group once the whole log is applied.
+    /// Writes the new single-member group once the whole log is applied.
     pub(super) fn write_successor(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
         let Some(survivor) = self.survivor.take_if(|_| self.group.has_applied_all()) else { return Ok(()) };
         let Some(mut machine) = self.meta().cloned() else { return Ok(()) };
         let (own, ticket) = match survivor {
             Survivor::Applies(ticket, knowledge) => {
-                // Its own log may have removed it.
+                // The member's own log may have contained its removal.
                 let Some(own) = self.own_info() else { return Ok(()) };
                 planted!(RecoverAlone, let knowledge = Box::<Knowledge>::default());
                 machine.catch_up(*knowledge, batch)?;

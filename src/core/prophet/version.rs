@@ -1,31 +1,31 @@
-//! The version of the cluster rises in two steps. When all stores run a build that knows the next version, they write
-//! it into their data folders, and from then on no older build opens these. When all have done that, the cluster has
-//! the new version. Until the first step begins, each node can go back to its older build.
+//! Cluster version upgrades, in two steps. Once all stores run a build that supports the next version, they write that
+//! version into their data directories, which older builds then cannot open. Once all stores have done so, the cluster
+//! version is raised. Until the first step begins, any node can be rolled back to its older build.
 
 use super::{Command, MetaMachine, Prophet, Waiting};
 use crate::{migrate, probe::probe, types::ClusterVersion, wire::ProphetRequest};
 
 impl Prophet {
-    /// The version that the data folders must get.
+    /// Returns the version that stores must write into their data directories.
     pub(super) fn folder_version(&self) -> ClusterVersion {
         let Some(meta) = self.meta() else { return ClusterVersion::FIRST };
         meta.lowest_version(|store| store.build).max(meta.version())
     }
 
-    /// Whether the metadata still have the version of an older release. Until that has risen, the leader serves no
-    /// request and decides nothing, because commands would follow the rules of that release.
+    /// Whether the metadata still has the cluster version of an older release. Until the version is raised, the leader
+    /// serves no requests and makes no decisions, because commands would be applied with that release's rules.
     pub(super) fn is_migrating(&self) -> bool {
         self.meta().is_some_and(|meta| migrate::is_old(meta.version()))
     }
 
-    /// Whether the leader may serve `request`. The version rises only with a store, so a cluster that was stopped before
-    /// it had one takes a registration.
+    /// Whether this member is the leader and may serve `request`. Raising the version requires a store, so a migrating
+    /// cluster that has none yet still accepts a registration.
     pub(super) fn may_serve(&self, request: &ProphetRequest) -> bool {
         let Some(meta) = self.meta().filter(|_| self.group.leads()) else { return false };
         !self.is_migrating() || meta.stores().is_empty() && matches!(request, ProphetRequest::Register(_))
     }
 
-    /// Proposes the end of a [migration](migrate), once all commands of the older release are applied.
+    /// Proposes to complete a [migration](migrate), once all commands from the older release are applied.
     pub(super) fn finish_migration(&mut self) {
         let Some(meta) = self.meta().filter(|meta| !meta.stores().is_empty()) else { return };
         if !self.group.has_applied_own_term() {
@@ -37,7 +37,7 @@ impl Prophet {
         }
     }
 
-    /// Proposes the next version of the cluster when all data folders have it.
+    /// Proposes to raise the cluster version once all data directories have the next version.
     pub(super) fn raise_version(&mut self) {
         let next = self.meta().and_then(MetaMachine::next_version);
         if let Some(version) = next

@@ -1,4 +1,4 @@
-//! The running cluster as Prophet's leader knows it from heartbeats since it leads.
+//! The leader's in-memory view of the running cluster, built from the heartbeats received since its election.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -18,33 +18,34 @@ use crate::{
     wire::{Leaderless, ShardHeartbeat, StoreHeartbeat, StoreInfo},
 };
 
-/// A store has swept the rows of a removed replica within this time, and counts their space as free.
+/// Time within which a store is expected to delete the rows of a removed replica and report the space as free.
 const FREED_WITHIN: Duration = Duration::from_secs(15);
 
-/// The last heartbeat of a store.
+/// The latest heartbeat of a store, and the state that the leader derives from it.
 #[derive(Clone, Debug)]
 pub struct HeardStore {
-    /// The store's report.
+    /// The store's own report of its addresses, labels and disk space.
     pub info: StoreInfo,
-    /// Its quarantined replicas, ascending. The id is zero where the store cannot read it.
+    /// The store's quarantined replicas, sorted. The replica id is zero if the store cannot read it.
     pub quarantined: Vec<(ShardId, ReplicaId)>,
-    /// Its replicas with data that know no leader, ascending.
+    /// The store's replicas that have data but know no leader, sorted.
     pub leaderless: Vec<Leaderless>,
-    /// The rows that it has kept of former replicas, by their keys.
+    /// The orphaned ranges that the store has kept from former replicas, sorted by key.
     pub remnants: Vec<Leaderless>,
-    /// Shards that Prophet sought data of, and that have none there.
+    /// Shards that Prophet asked about for a recovery, and for which the store has no data.
     pub without: Vec<ShardId>,
-    /// Bytes of the new replicas that were on their way there at that time, or were ordered since.
+    /// Total bytes of the replicas that were being added to the store at the heartbeat, or were ordered since.
     pub(super) incoming_bytes: u64,
-    /// The last heartbeat at which no replica was on its way there, or after which one has arrived.
+    /// When the store last made progress: the latest heartbeat at which it had no incoming replicas, or after which one
+    /// completed.
     pub(super) unstuck_at: Instant,
-    /// The space of removed replicas that its heartbeats do not show as free yet.
+    /// Space of removed replicas that the store has not reported as free yet.
     pub(super) freeing: Freeing,
-    /// The free bytes that it has lost since the heartbeat before.
+    /// The decrease in free bytes since the previous heartbeat.
     pub(super) newly_used: u64,
-    /// The time of the heartbeat.
+    /// When the heartbeat arrived.
     pub at: Instant,
-    /// The time of the first heartbeat of this incarnation.
+    /// When the first heartbeat of the store's current incarnation arrived.
     pub(super) first_at: Instant,
     saved: bool,
 }
@@ -53,12 +54,13 @@ pub struct HeardStore {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Freeing {
     pub bytes: u64,
-    /// New writes may take the space before a heartbeat shows it, so it is not expected after this time.
+    /// When to stop expecting the space. A deadline is needed because new writes may use the space before any heartbeat
+    /// shows it as free.
     until: Instant,
 }
 
 impl HeardStore {
-    /// The space that is still being freed when the next heartbeat reports `available` bytes.
+    /// Returns the space that remains to be freed, given that a new heartbeat reports `available` bytes.
     fn still_freeing(&self, available: u64, now: Instant) -> Freeing {
         let freed = available.saturating_sub(self.info.available);
         let bytes = if now < self.freeing.until { self.freeing.bytes.saturating_sub(freed) } else { 0 };
@@ -66,12 +68,12 @@ impl HeardStore {
     }
 }
 
-/// The replicas on a store, by the shards' heartbeats.
+/// Replica totals for a store, computed from shard heartbeats.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Load {
     /// The number of replicas.
     pub replicas: u64,
-    /// Their bytes of keys and values.
+    /// The total size of the replicas' keys and values, in bytes.
     pub bytes: u64,
     /// The number of leaders.
     pub leaders: u64,
@@ -79,7 +81,7 @@ pub struct Load {
     pub pending: u64,
 }
 
-/// The sum of the capacities of the stores that have measured their disks.
+/// The total disk capacity and the number of the stores that have reported a capacity.
 #[derive(Clone, Copy, Debug, Default)]
 struct Capacities {
     bytes: u128,
@@ -87,61 +89,62 @@ struct Capacities {
 }
 
 impl Capacities {
-    /// A store reports the capacity `new` in place of `old`. Zero is none.
+    /// Updates the totals when a store's capacity changes from `old` to `new`. Zero means not reported.
     fn replace(&mut self, old: u64, new: u64) {
         self.bytes = self.bytes + u128::from(new) - u128::from(old);
         self.stores = self.stores + u128::from(new > 0) - u128::from(old > 0);
     }
 }
 
-/// All heartbeats, and the decisions that follow from them.
+/// The leader's in-memory view of the cluster: the latest heartbeats, and the scheduling state derived from them.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterView {
-    /// The time at which this member began to lead.
+    /// When this member became the leader.
     pub since: Instant,
-    /// The last heartbeats of stores.
+    /// The latest heartbeat of each store.
     pub stores: BTreeMap<StoreId, HeardStore>,
-    /// The last heartbeats of shards.
+    /// The latest heartbeat of each shard.
     pub shards: BTreeMap<ShardId, ShardHeartbeat>,
-    /// The times of the last heartbeats of shards.
+    /// When the latest heartbeat of each shard arrived.
     pub shards_heard: BTreeMap<ShardId, Instant>,
-    /// The operators.
+    /// The running and recently finished operators.
     pub operators: Operators,
-    /// Shards that something is wrong with and that cannot be repaired now, with the reason.
+    /// Shards that need a repair which cannot start now, with the reason.
     pub blocked: BTreeMap<ShardId, String>,
-    /// The fewest voters of any shard, once all have gone on after a restore.
+    /// The lowest voter count of any shard. Only tracked after a restore has recovered all shards.
     pub fewest_voters: usize,
-    /// Decisions about stores with their times, the latest first.
+    /// Recent scheduling decisions with their times, newest first. Shown to administrators.
     pub decisions: VecDeque<(Instant, String)>,
-    /// The stores that this leader has registered, with the times. They were not silent before.
+    /// When this leader registered each new store. Time before the registration does not count as missed heartbeats.
     pub(super) registered: BTreeMap<StoreId, Instant>,
-    /// The ids that this leader has lately given to splits, with the times. Their shards may be yet to report.
+    /// Shard ids that this leader recently allocated for splits, with the allocation times. These shards may not have
+    /// reported yet.
     pub(super) split_ids: BTreeMap<ShardId, Instant>,
-    /// The requests of shards.
+    /// Request rates per shard, for load-based splits and leader placement.
     pub(super) traffic: Traffic,
-    /// The slow stores.
+    /// The state of slow-store detection.
     pub(super) conditions: Conditions,
-    /// The merges that are ordered, and the shards that they have ended.
+    /// The merges in progress, and the shards that merges have absorbed.
     pub(super) merges: Merges,
-    /// The shards that stores share.
+    /// The number of shards that each pair of stores has in common.
     pub(super) partners: Partners,
     loads: BTreeMap<StoreId, Load>,
-    /// The sum of all loads.
+    /// The sum of the loads of all stores.
     total: Load,
     capacities: Capacities,
-    /// Shards under the stores of their replicas.
+    /// Index of shards by the stores of their replicas.
     held: ByStore,
-    /// Shards under the stores of their leaders.
+    /// Index of shards by the store of their leader.
     led: ByStore,
 }
 
 impl ClusterView {
-    /// A view without heartbeats.
+    /// Creates an empty view for a leader elected at `now`.
     pub fn new(now: Instant) -> ClusterView {
         ClusterView { since: now, ..ClusterView::default() }
     }
 
-    /// A store's heartbeat. True if other replicas than before are quarantined.
+    /// Records a store heartbeat. Returns true if the store's set of quarantined replicas has changed.
     pub fn hear_store(&mut self, now: Instant, heartbeat: StoreHeartbeat) -> bool {
         let StoreHeartbeat { info, mut quarantined, leaderless, without } = heartbeat;
         quarantined.sort_unstable();
@@ -182,13 +185,14 @@ impl ClusterView {
         is_named(peer.replica) || is_named(ReplicaId::NONE)
     }
 
-    /// As [`Self::is_quarantined`], but only if the store could name the replica.
+    /// Whether the store has reported `peer` as quarantined by its exact replica id. Unlike [`Self::is_quarantined`],
+    /// ignores reports with an unreadable id.
     pub fn is_quarantined_known(&self, shard: ShardId, peer: &Peer) -> bool {
         let heard = self.stores.get(&peer.store);
         heard.is_some_and(|heard| heard.quarantined.binary_search(&(shard, peer.replica)).is_ok())
     }
 
-    /// A shard's heartbeat. False if it is older than the last one by epoch or term.
+    /// Records a shard heartbeat. Returns false, and ignores the heartbeat, if its epoch or term is stale.
     pub fn hear_shard(&mut self, heartbeat: ShardHeartbeat) -> bool {
         let (id, route) = (heartbeat.route.shard.id, &heartbeat.route);
         let known = self.shards.get(&id).map(|known| &known.route);
@@ -220,7 +224,7 @@ impl ClusterView {
         true
     }
 
-    /// The shard has ended.
+    /// Removes a shard that was merged away, and cancels its operator.
     pub(super) fn forget_shard(&mut self, shard: ShardId, now: Instant) {
         self.shards_heard.remove(&shard);
         self.blocked.remove(&shard);
@@ -249,17 +253,17 @@ impl ClusterView {
         }
     }
 
-    /// The replicas on `store`.
+    /// Returns the replica totals for `store`.
     pub fn load(&self, store: StoreId) -> Load {
         self.loads.get(&store).copied().unwrap_or_default()
     }
 
-    /// The bytes of the shard; 0 if it has not reported.
+    /// Returns the shard's size in bytes, or 0 if it has not reported.
     pub(super) fn size(&self, shard: ShardId) -> u64 {
         self.shards.get(&shard).map_or(0, |heartbeat| heartbeat.size)
     }
 
-    /// The capacity of `store` as a multiple of the average one; 1 if it is not known.
+    /// Returns the capacity of `store` relative to the average capacity, or 1 if it is unknown.
     pub fn share(&self, store: StoreId) -> f64 {
         match self.stores.get(&store).map_or(0, |heard| heard.info.capacity) {
             0 => 1.0,
@@ -267,27 +271,28 @@ impl ClusterView {
         }
     }
 
-    /// The replicas on all stores.
+    /// Returns the replica totals across all stores.
     pub fn total(&self) -> Load {
         self.total
     }
 
-    /// The loads count each replica once. A wrong load costs balance only, so no release build ends for it.
+    /// Asserts that the loads count each replica exactly once. A wrong load only affects balancing, so release builds
+    /// skip the check.
     pub(super) fn assert_invariants(&self) {
         debug_assert_eq!(self.total.replicas, self.held.len(), "the loads count replicas that no heartbeat names");
     }
 
-    /// The heartbeats of the shards with a replica on `store`, ascending.
+    /// Returns the heartbeats of the shards with a replica on `store`, in order of shard id.
     pub fn held_by(&self, store: StoreId) -> impl Iterator<Item = &ShardHeartbeat> {
         self.held.of(store).map(|shard| &self.shards[&shard])
     }
 
-    /// The heartbeats of the shards with their leader on `store`, ascending.
+    /// Returns the heartbeats of the shards whose leader is on `store`, in order of shard id.
     pub fn led_by(&self, store: StoreId) -> impl Iterator<Item = &ShardHeartbeat> {
         self.led.of(store).map(|shard| &self.shards[&shard])
     }
 
-    /// Heartbeats since the last call.
+    /// Returns the store heartbeats that arrived since the last call, and marks them as saved.
     pub fn heard_since_save(&mut self) -> Vec<StoreInfo> {
         let unsaved = self.stores.values_mut().filter(|store| !store.saved);
         unsaved
@@ -298,20 +303,23 @@ impl ClusterView {
             .collect()
     }
 
-    /// The time since the store's last heartbeat, since its registration, or since this member leads.
+    /// Returns the time since the store's last heartbeat. Without one, counts from the store's registration or this
+    /// leader's election, whichever is later.
     pub fn silence(&self, store: StoreId, now: Instant) -> Duration {
         let heard = self.stores.get(&store).map(|heard| heard.at).or_else(|| self.registered.get(&store).copied());
         now.since(heard.map_or(self.since, |at| at.max(self.since)))
     }
 
-    /// Whether the store has not missed several heartbeats.
+    /// Whether this leader has received a recent heartbeat from the store. A store stops being alive after missing
+    /// several.
     pub fn is_alive(&self, store: StoreId, now: Instant) -> bool {
         let heard = self.stores.get(&store);
         heard.is_some_and(|heard| now.since(heard.at) <= heard.info.silence_max())
     }
 }
 
-/// Notes the voters that a shard has gained and lost since it had the descriptor `before`.
+/// Records the voters that a shard has gained and lost since the descriptor `before`, updating each store's progress
+/// time and the space it is about to free.
 fn note_moves(stores: &mut BTreeMap<StoreId, HeardStore>, before: &Shard, heartbeat: &ShardHeartbeat) {
     let after = &heartbeat.route.shard;
     for arrived in after.voters().filter(|peer| !before.peers.contains(peer)) {
@@ -321,7 +329,7 @@ fn note_moves(stores: &mut BTreeMap<StoreId, HeardStore>, before: &Shard, heartb
     }
     for removed in before.voters().filter(|peer| after.peer(peer.replica).is_none()) {
         if let Some(heard) = stores.get_mut(&removed.store) {
-            // The removal was up to one interval after the store's heartbeat.
+            // The removal happened up to one heartbeat interval after the store's last heartbeat.
             let until = heard.at + heard.info.heartbeat().saturating_add(FREED_WITHIN);
             heard.freeing = Freeing { bytes: heard.freeing.bytes.saturating_add(heartbeat.size), until };
         }
@@ -332,7 +340,7 @@ fn is_stale(new: &ShardRoute, known: &ShardRoute) -> bool {
     new.shard.epoch.is_older_than(known.shard.epoch) || new.shard.epoch == known.shard.epoch && new.term < known.term
 }
 
-/// The stores of the shard's replicas.
+/// Returns the stores that host the shard's replicas.
 fn stores(route: &ShardRoute) -> impl Iterator<Item = StoreId> {
     route.shard.peers.iter().map(|peer| peer.store)
 }

@@ -1,9 +1,9 @@
-//! Are the shard's replicas as far apart as the stores allow? If a healthy shard without an operator can gain, one
-//! voter moves to a store that shares fewer location labels with the others. (PD's location checker.)
+//! The location checker, as in PD: spreads a shard's replicas over failure domains. If a healthy shard without an
+//! operator can be improved, one voter moves to a store that shares fewer location labels with the other replicas.
 //!
-//! Invariant: the moved replica is strictly further from its nearest peer than before, and no other replica gets a
-//! nearer peer than that. So the sorted distances only grow, and no move is undone for the sake of location. The
-//! schedulers never move a replica nearer to its peers.
+//! Invariant: the moved replica ends up strictly further from its nearest peer, and no other replica gets a peer nearer
+//! than that. The sorted distances therefore only grow, and this checker never undoes a move. The schedulers never move
+//! a replica nearer to its peers.
 
 use super::{OperatorDraft, Verdict};
 use crate::{
@@ -12,7 +12,7 @@ use crate::{
     wire::ShardHeartbeat,
 };
 
-/// The move that gains most, if any does.
+/// Returns the replica move that improves the shard's isolation most, if there is one.
 pub fn check(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Verdict {
     if cluster.location_labels().is_empty() || unrest(cluster, heartbeat).is_some() {
         return Verdict::Fine;
@@ -30,7 +30,8 @@ pub fn check(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Verdict {
     })
 }
 
-/// The store where this replica would be furthest from the others, and the gain.
+/// Returns the store on which `peer` would be furthest from the other replicas, and the gain in isolation. Returns
+/// `None` if there is no gain.
 fn better(cluster: &Cluster, heartbeat: &ShardHeartbeat, peer: &Peer) -> Option<(StoreId, usize)> {
     let shard = &heartbeat.route.shard;
     let others = || shard.peers.iter().filter(|other| other.replica != peer.replica).map(|other| other.store);

@@ -1,4 +1,4 @@
-//! Is the shard as it should be? Each file answers one question, with the next operator where one is needed.
+//! Checkers. Each one inspects one property of a shard, and proposes an operator if the shard needs one.
 
 pub mod location;
 pub mod replicas;
@@ -6,36 +6,36 @@ pub mod replicas;
 use super::operator::Kind;
 use crate::types::{ReplicaId, StoreId};
 
-/// The result of a check.
+/// The result of running a checker on a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Nothing is wrong.
+    /// The shard needs no change.
     Fine,
-    /// An operator is needed.
+    /// The shard needs the given operator.
     Do(OperatorDraft),
-    /// Something is wrong and cannot be repaired now, for this reason.
+    /// The shard needs a repair that cannot start now, for the given reason.
     Blocked(String),
 }
 
-/// An operator without replica ids.
+/// A proposed operator, before an id is allocated for its new replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OperatorDraft {
-    /// The kind, which decides the limit.
+    /// The purpose of the operator, which determines its concurrency limit.
     pub kind: Kind,
-    /// A store that gets a replica: first as a learner, then as a voter.
+    /// The store on which to add a replica, first as a learner and then promoted to voter.
     pub add: Option<StoreId>,
-    /// A learner that becomes a voter.
+    /// An existing learner to promote to voter.
     pub promote: Option<ReplicaId>,
-    /// A voter that gets the leadership.
+    /// The voter to transfer the leadership to.
     pub lead: Option<ReplicaId>,
-    /// A replica that is removed at the end. If it leads, it transfers the leadership first.
+    /// The replica to remove in the last step. A leader transfers its leadership first.
     pub remove: Option<ReplicaId>,
-    /// The reason.
+    /// Why the operator is needed, for logs and administrators.
     pub reason: String,
 }
 
 impl OperatorDraft {
-    /// A draft without steps.
+    /// Creates a draft without any steps.
     pub fn new(kind: Kind, reason: impl Into<String>) -> OperatorDraft {
         OperatorDraft { kind, add: None, promote: None, lead: None, remove: None, reason: reason.into() }
     }

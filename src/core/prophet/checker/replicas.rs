@@ -1,18 +1,19 @@
-//! Does the shard have the replicas that it should? In this order:
+//! The replica checker: ensures that a shard has the right number of healthy replicas. The rules apply in this order:
 //!
-//! 1. A learner without an operator is promoted if a voter is missing. It is removed if none is, or if its store is
-//!    lost: it carries nothing yet, so it is not waited for like a voter.
-//! 2. A surplus replica is removed: a dead one first, then one in trouble or behind, else the nearest to its peers on
-//!    the fullest store. It is never one that the shard needs for a live majority.
+//! 1. A learner without an operator is promoted if a voter is missing. The learner is removed if no voter is missing or
+//!    its store has failed. Unlike a voter, it holds nothing of value yet, so Prophet does not wait for it.
+//! 2. A surplus voter is removed: preferably a dead one, then a failing or lagging one, and otherwise the one nearest
+//!    to its peers, on the fullest store. A voter that the shard needs for a live quorum is never removed.
 //! 3. A missing voter is added.
-//! 4. A voter in trouble is replaced, a dead one first. (Its store is Down, drained or removed, or the replica is
-//!    quarantined or silent for `max-peer-down-time`.) The new one votes before the old one goes. If no store can take
-//!    the new one, nothing is done.
-//! 5. A quarantined voter on a working store is the exception: if every other store has a replica already, it goes
-//!    first, and the same store gets the new one. It votes no more, so nothing is lost if the others are healthy and a
-//!    majority.
-//! 6. So is the voter of a lost data folder, once its node votes with a new one. That leaves no surplus in a cluster
-//!    with fewer nodes than `max-replicas`, and the dead voter would count towards each majority for ever.
+//! 4. A failing voter is replaced, dead ones first. A voter is failing if its store is Down, draining or removed, or if
+//!    the replica is quarantined or has been unresponsive for `max-peer-down-time`. The new replica becomes a voter
+//!    before the old one is removed. If no store can accept the new replica, nothing is done.
+//! 5. As an exception, a quarantined voter on a working store is removed first if every other store already has a
+//!    replica, and the same store then gets the new one. A quarantined replica no longer votes, so this is safe if the
+//!    other voters are healthy and form a quorum.
+//! 6. A voter whose data directory was lost is also removed without a replacement, once its node has a new voter. In a
+//!    cluster with fewer nodes than `max-replicas` that voter never becomes surplus, and would otherwise count towards
+//!    the quorum forever.
 
 use std::cmp::Ordering;
 
@@ -25,7 +26,7 @@ use crate::{
     wire::{ShardHeartbeat, StoreInfo},
 };
 
-/// The next operator for the shard of `heartbeat`.
+/// Checks the shard of `heartbeat`, and returns the next repair that it needs, if any.
 pub fn check(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Verdict {
     let shard = &heartbeat.route.shard;
     let wanted = cluster.settings.max_replicas;
@@ -46,13 +47,13 @@ pub fn check(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Verdict {
     first.map_or(Verdict::Fine, |peer| replace(cluster, heartbeat, peer))
 }
 
-/// The reasons for a voter to go before the others, from weakest to strongest.
+/// How urgently a voter should be removed, ordered from lowest to highest.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Urgency {
     None,
     Behind,
     Drained,
-    /// It is dead, but not for so long that it would be replaced.
+    /// The voter is unresponsive, but not for long enough to be replaced yet.
     Silent,
     Lost,
 }
@@ -69,15 +70,16 @@ fn urgency(cluster: &Cluster, heartbeat: &ShardHeartbeat, peer: &Peer) -> Urgenc
     }
 }
 
-/// Orders voters by the reason to remove them, the strongest first. Among lost voters, one whose node has a new data
-/// folder never returns. If another went first, rule 6 would then leave the shard a voter short.
+/// Orders voters by how urgently they should be removed, most urgent first. Among lost voters, one whose node has a new
+/// data directory comes first, because it can never return. If another were replaced first, rule 6 of this module would
+/// then leave the shard one voter short.
 fn by_urgency(cluster: &Cluster, heartbeat: &ShardHeartbeat, a: &Peer, b: &Peer) -> Ordering {
     let has_new_folder = |peer: &Peer| {
         let seat = cluster.stores.get(&peer.store).map(StoreInfo::seat);
         cluster.stores.values().any(|new| new.id > peer.store && Some(new.seat()) == seat)
     };
     match (urgency(cluster, heartbeat, a), urgency(cluster, heartbeat, b)) {
-        // That looks at all stores, so it only breaks this tie.
+        // `has_new_folder` scans all stores, so use it only to break this tie.
         (Urgency::Lost, Urgency::Lost) => has_new_folder(b).cmp(&has_new_folder(a)),
         (a, b) => b.cmp(&a),
     }
@@ -116,8 +118,8 @@ fn replace(cluster: &Cluster, heartbeat: &ShardHeartbeat, old: &Peer) -> Verdict
     add(cluster, heartbeat, OperatorDraft { remove: Some(old.replica), ..OperatorDraft::new(Kind::Repair, why) })
 }
 
-/// Looks for the store of a new replica. That takes time in a large cluster, and after the loss of a store most of its
-/// shards wait for their turn. So it is done only if the operator can begin.
+/// Selects a store for a new replica, and completes `draft` with it. The search is expensive in a large cluster, and
+/// after a store failure most of its shards are waiting for an operator slot, so the limit is checked first.
 fn add(cluster: &Cluster, heartbeat: &ShardHeartbeat, draft: OperatorDraft) -> Verdict {
     if let Some(why) = cluster.limited(draft.kind, &draft.reason) {
         return Verdict::Blocked(why);
@@ -130,7 +132,7 @@ fn add(cluster: &Cluster, heartbeat: &ShardHeartbeat, draft: OperatorDraft) -> V
     }
 }
 
-/// Removes a lost voter whose node has a live one on a newer store.
+/// Proposes to remove a lost voter whose node already has a live voter on a newer store.
 fn remove_succeeded(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Option<Verdict> {
     let voters = || heartbeat.route.shard.voters();
     let seat = |peer: &Peer| cluster.stores.get(&peer.store).map(StoreInfo::seat);
@@ -143,7 +145,8 @@ fn remove_succeeded(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Option<Ver
     Some(Verdict::Do(OperatorDraft { remove: Some(old.replica), ..OperatorDraft::new(Kind::Repair, reason) }))
 }
 
-/// Removes a quarantined voter first, because the new one needs its store.
+/// Proposes to remove a quarantined voter before replacing it, when its own store is the only one available for the new
+/// replica.
 fn renew(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Option<Verdict> {
     let shard = &heartbeat.route.shard;
     let old = shard.voters().find(|peer| cluster.view.is_quarantined(shard.id, peer))?;
@@ -154,7 +157,7 @@ fn renew(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Option<Verdict> {
     Some(Verdict::Do(OperatorDraft { remove: Some(old.replica), ..OperatorDraft::new(Kind::Repair, reason) }))
 }
 
-/// Whether the other voters are all healthy, and a majority of the present membership.
+/// Whether all voters other than `old` are healthy, and form a quorum of the current membership.
 fn can_spare(cluster: &Cluster, heartbeat: &ShardHeartbeat, old: &Peer) -> bool {
     let shard = &heartbeat.route.shard;
     let others: Vec<_> = shard.voters().filter(|peer| peer.replica != old.replica).collect();
@@ -163,7 +166,8 @@ fn can_spare(cluster: &Cluster, heartbeat: &ShardHeartbeat, old: &Peer) -> bool 
     others.iter().all(is_healthy) && 2 * others.len() > shard.voters().count()
 }
 
-/// Orders voters by the cost of their removal. The first is near to its peers, on a full store, and not the leader.
+/// Orders voters by the cost of removing them, cheapest first. Prefers a voter that is near its peers, then one on a
+/// fuller store, then a follower.
 fn by_use(cluster: &Cluster, heartbeat: &ShardHeartbeat, a: &Peer, b: &Peer) -> Ordering {
     let isolation = |peer: &Peer| {
         let others = heartbeat.route.shard.peers.iter().filter(|other| other.replica != peer.replica);

@@ -10,88 +10,89 @@ use crate::{
     wire::{MemberInfo, Recovery, StoreInfo, StoreState},
 };
 
-/// A replicated command.
+/// A command in the raft log of Prophet's group.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Command {
-    /// Gives a data folder its store id. The first store also gets the first shards.
+    /// Assigns a store id to a data directory. Registering the first store also creates the initial shards on it.
     Register {
         /// The new store.
         info: StoreInfo,
-        /// The keys at which the key space is split when it is created.
+        /// The keys at which the key space is split into the initial shards.
         cuts: Vec<Vec<u8>>,
     },
-    /// The last heartbeats of these stores.
+    /// Persists the latest heartbeats of the given stores.
     PutStores(Vec<StoreInfo>),
-    /// The descriptors of these shards, as their leaders report them.
+    /// Persists shard descriptors, as reported by the shards' leaders.
     PutShards(Vec<Shard>),
     /// Changes the state of a store. A removed one stays removed.
     SetStoreState {
-        /// The store.
+        /// The store to change.
         store: StoreId,
         /// The new state.
         state: StoreState,
     },
-    /// Shards that have lost the majority of their replicas go on with the data of one replica. Void if that is decided
-    /// already.
+    /// Recreates shards that have lost their quorum from the data of one replica. Ignored if that recovery was already
+    /// decided.
     Recover(Recovery),
     /// Changes one setting of the cluster.
     SetSetting {
-        /// The setting.
+        /// The name of the setting.
         key: String,
-        /// Its value, as in a configuration file.
+        /// The new value, in configuration file syntax.
         value: String,
     },
-    /// The cluster gets the version that all data folders have.
+    /// Raises the cluster version to the version that all data directories have.
     RaiseVersion,
-    /// Takes ids from the counter.
+    /// Reserves a range of ids from the replicated counter.
     TakeIds {
-        /// The number of ids.
+        /// The number of ids to reserve.
         count: u64,
     },
-    /// Adds a member as learner, or makes it a voter. A membership change of this group.
+    /// Adds a member as a learner, or promotes it to voter. This is a raft membership change.
     PutMember(MemberInfo),
     /// Changes the addresses of a member.
     MoveMember(MemberInfo),
-    /// Removes a member, unless it is the only voter. A membership change of this group.
+    /// Removes a member, unless it is the only voter. This is a raft membership change.
     RemoveMember(ReplicaId),
-    /// Adds a user, or replaces the one of that name.
+    /// Adds a user, or replaces the user with the same name.
     PutUser(User),
-    /// Removes the user of that name.
+    /// Removes the user with the given name.
     RemoveUser(String),
-    /// Gives all members the same settings after a migration from data format 6. Void if they have them.
+    /// Gives all members the same settings after a migration from data format 6. Ignored if the settings are already
+    /// shared.
     ShareSettings(Box<ClusterSettings>),
-    /// These shards, with these first keys, have ended: a newer one has that key.
+    /// Drops shards that were merged away, each given with its first key. A newer shard contains that key.
     DropShards(Vec<(ShardId, Vec<u8>)>),
-    /// As [`Self::RemoveMember`], but its data folder may join again.
+    /// Removes a member like [`Self::RemoveMember`], but allows its data directory to rejoin.
     ReplaceMember(ReplicaId),
-    /// Every shard has its replicas after a restore from snapshots.
+    /// Completes a restore from volume snapshots, once every shard is fully replicated.
     FinishRestore,
-    /// Changes the user of that name.
+    /// Edits the user with the given name.
     EditUser(String, UserEdit),
-    /// A backup was completed at this second since 1970.
+    /// Records the completion time of a backup, in Unix seconds.
     NoteBackup(u64),
-    /// A continuous backup can restore this second since 1970.
+    /// Records the latest restore point of a continuous backup, in Unix seconds.
     NotePoint(u64),
-    /// Raises [`ClusterSettings::first_generation`], and never lowers it. Since `ClusterVersion::SAFE_DEFAULTS`.
+    /// Raises [`ClusterSettings::first_generation`], and never lowers it. Requires `ClusterVersion::SAFE_DEFAULTS`.
     RaiseGeneration(u64),
 }
 
 /// The result of a command.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Reply {
-    /// The store's id.
+    /// The id of the registered store.
     Store(StoreId),
-    /// Ids for the proposer.
+    /// The range of ids reserved for the proposer.
     Ids(Range<u64>),
-    /// Whether the membership changed.
+    /// The result of a membership change.
     Member {
-        /// False if the command was void.
+        /// False if the command had no effect.
         changed: bool,
     },
-    /// Done.
+    /// The command was applied.
     Done,
-    /// Nothing changed.
+    /// The command had no effect.
     Void,
-    /// Nothing changed, for this reason.
+    /// The command was rejected for the given reason, and had no effect.
     Refused(String),
 }

@@ -1,5 +1,5 @@
-//! The invariants of the metadata, as simulations evaluate them after each command. A member works from its memory, so
-//! without them a wrong row or a missing id would show only after a restart and an election.
+//! Metadata invariants, which simulations check after each command. A member serves from memory, so without these
+//! checks a wrong row or a missing id would surface only after a restart and an election.
 
 use super::{Command, MetaMachine};
 use crate::{
@@ -9,7 +9,7 @@ use crate::{
     wire::{StoreInfo, StoreState},
 };
 
-/// The metadata before a command.
+/// A copy of the metadata taken before a command, for checking invariants afterwards.
 pub(super) struct Before {
     machine: MetaMachine,
     decides_state: bool,
@@ -20,7 +20,7 @@ impl Before {
         Before { machine: machine.clone(), decides_state: matches!(command, Command::SetStoreState { .. }) }
     }
 
-    /// Compares them with the metadata after the command.
+    /// Checks the invariants by comparing this copy with `new`, the metadata after the command.
     pub fn check(&self, new: &MetaMachine) {
         let old = &self.machine;
         new.check_rows();
@@ -45,7 +45,8 @@ impl Before {
         invariant!(is_same_policy || self.is_stamped(new), "users or settings change without an id");
     }
 
-    /// Whether the policy has got a new stamp, if the cluster takes any. See [`MetaMachine::policy_changed`].
+    /// Whether the command advanced the policy stamp, or the cluster version does not use stamps. See
+    /// [`MetaMachine::policy_changed`].
     fn is_stamped(&self, new: &MetaMachine) -> bool {
         self.machine.head.next_id < new.head.next_id || !migrate::stamps_policy(new.head.version)
     }

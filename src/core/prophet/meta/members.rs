@@ -1,4 +1,4 @@
-//! The members of Prophet's group.
+//! Applies the commands that change the members of Prophet's group.
 
 use super::{
     MetaMachine, Reply,
@@ -37,7 +37,7 @@ impl MetaMachine {
         Ok(Reply::Done)
     }
 
-    /// Removes a member whose folder may join again.
+    /// Removes a member, but allows its data directory to rejoin.
     pub(super) fn replace_member(&mut self, id: ReplicaId, batch: &mut Batch) -> Result<Reply, EngineError> {
         let reply = self.remove_member(id, batch)?;
         if reply == (Reply::Member { changed: true }) {

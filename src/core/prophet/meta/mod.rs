@@ -1,18 +1,19 @@
 //! The replicated metadata of the cluster.
 //!
 //! Invariants:
-//! - `next_id` only grows, and all ids (shards, replicas, stores, members) are taken from it;
-//! - a data folder has one store id for ever. A member's name is unique, and so is its peer address when it joins;
-//! - a removed member stays removed, and its id is never used for another log;
+//! - `next_id` only grows, and all ids (shards, replicas, stores, members) are allocated from it;
+//! - a data directory keeps the same store id forever. A member's name is unique, and so is its peer address when it
+//!   joins;
+//! - a removed member stays removed, and its id is never reused for another log;
 //! - a shard's descriptor is replaced only by one with a newer epoch, and a dropped shard never comes back;
 //! - a removed store stays removed, and a lost one never comes back;
-//! - the version of the cluster only grows, and all data folders in use have it;
-//! - while there are users, one of them is an administrator;
-//! - each change of users, settings or drains takes an id, so that `next_id` orders the copies that nodes have;
-//! - a command changes one setting by name, so that two changes at once do not undo each other.
+//! - the cluster version only grows, and all data directories in use have it;
+//! - if there are users, at least one of them is an administrator;
+//! - each change of users, settings or drains consumes an id, so that `next_id` orders the copies that nodes cache;
+//! - a command changes one setting by name, so that concurrent changes do not overwrite each other.
 //!
-//! Only a [`restore`] from snapshots takes stores and shards back, to what the folders have. Simulations evaluate the
-//! [`invariants`] after each command.
+//! Only a [`restore`] from volume snapshots rolls stores and shards back, to the state found in the data directories.
+//! Simulations check the [`invariants`] after each command.
 
 mod command;
 mod invariants;
@@ -54,44 +55,47 @@ struct Head {
     next_id: u64,
     version: ClusterVersion,
     settings: ClusterSettings,
-    /// The sum over a hash of every row.
+    /// Checksum of the metadata: the wrapping sum of the hashes of all rows.
     content: u64,
 }
 
-/// All metadata, in memory and as rows.
+/// The state machine of Prophet's raft group. Keeps all cluster metadata in memory, and persists it as rows.
 #[derive(Clone, Debug, PartialEq)]
 pub struct MetaMachine {
     head: Head,
     members: BTreeMap<ReplicaId, MemberInfo>,
     /// Removed members with their last addresses.
     removed: BTreeMap<ReplicaId, MemberInfo>,
-    /// Those of them that no administrator has removed.
+    /// The removed members that were replaced rather than removed by an administrator. Their nodes may rejoin.
     replaced: BTreeSet<ReplicaId>,
     stores: BTreeMap<StoreId, StoreInfo>,
     shards: BTreeMap<ShardId, Shard>,
-    /// The same by their first keys, which never change.
+    /// Index of shards by first key. A shard's first key never changes.
     starts: BTreeSet<(Vec<u8>, ShardId)>,
-    /// The shards that have ended, with their first keys. A replica of one may ask at any later time.
+    /// Shards that were merged away, with their first keys. Kept forever, because a leftover replica may ask about its
+    /// shard at any time.
     dropped: BTreeMap<ShardId, Vec<u8>>,
-    /// Recoveries that no leader of a shard has confirmed yet, by the shard whose replica has the data.
+    /// Recoveries that no shard leader has confirmed yet, keyed by the shard whose replica provides the data.
     recoveries: BTreeMap<ShardId, Recovery>,
-    /// The first id after a restore from snapshots, until every shard has gone on and has its replicas.
+    /// The first id allocated after a restore from volume snapshots. Set until every shard is recovered and fully
+    /// replicated.
     restoring: Option<ReplicaId>,
-    /// By name.
+    /// All users, sorted by name.
     users: Vec<User>,
-    /// The end of the last backup, in seconds since 1970.
+    /// When the last backup completed, in Unix seconds.
     last_backup: Option<u64>,
-    /// Likewise for the last point of a continuous backup.
+    /// The latest restore point of a continuous backup, in Unix seconds.
     last_point: Option<u64>,
-    /// Shards that never changed, under the store of their only replica.
+    /// Shards that are still in their initial epoch, indexed by the store of their only replica.
     new_shards: ByStore,
-    /// See [`places::count`].
+    /// The number of distinct store locations per label depth, cached from [`places::count`].
     places: Vec<usize>,
-    /// Whether the settings are those of one member's file, as after a migration from data format 6.
+    /// Whether the settings still come from this member's own configuration file, as they do after a migration from
+    /// data format 6.
     has_own_settings: bool,
 }
 
-/// A member as a peer of the raft group.
+/// Converts a member to a peer of Prophet's raft group.
 pub(super) fn peer_of(member: &MemberInfo) -> Peer {
     let role = if member.voter { PeerRole::Voter } else { PeerRole::Learner };
     Peer { replica: member.id, store: StoreId::NONE, role }
@@ -108,7 +112,8 @@ impl MetaMachine {
         assert!(founder.voter && !founder.id.is_none(), "the founder votes");
         let next_id = founder.id.0 + 1;
         let mut machine = MetaMachine::empty(Head { cluster, next_id, version, settings, content: 0 });
-        // A founding that a crash has interrupted may have left this row, which is no part of the new sum.
+        // A bootstrap interrupted by a crash may have left this row behind. Delete it first, since the new checksum
+        // does not include it.
         batch.delete(Table::Data, rows::row_key(MEMBER, founder.id.0));
         machine.put(MEMBER, founder.id.0, founder, batch).expect("the batch itself has the row");
         machine.members.insert(founder.id, founder.clone());
@@ -136,99 +141,102 @@ impl MetaMachine {
         }
     }
 
-    /// The cluster.
+    /// Returns the cluster id.
     pub fn cluster(&self) -> ClusterId {
         self.head.cluster
     }
 
-    /// The next id.
+    /// Returns the next unreserved id of the replicated counter.
     pub fn next_id(&self) -> u64 {
         self.head.next_id
     }
 
-    /// The version of the cluster.
+    /// Returns the cluster version.
     pub fn version(&self) -> ClusterVersion {
         self.head.version
     }
 
-    /// The settings of the cluster.
+    /// Returns the cluster settings.
     pub fn settings(&self) -> &ClusterSettings {
         &self.head.settings
     }
 
-    /// Whether other members may have other settings, until [`Command::ShareSettings`] is applied.
+    /// Whether members may still have different settings. True from a format 6 migration until
+    /// [`Command::ShareSettings`] is applied.
     pub(super) fn has_own_settings(&self) -> bool {
         self.has_own_settings
     }
 
-    /// All members.
+    /// Returns all members of Prophet's group.
     pub fn members(&self) -> Vec<MemberInfo> {
         self.members.values().cloned().collect()
     }
 
-    /// The member with this id.
+    /// Returns the member with the given id.
     pub fn member(&self, id: ReplicaId) -> Option<&MemberInfo> {
         self.members.get(&id)
     }
 
-    /// The member with this data folder.
+    /// Returns the member that runs on the data directory `node`.
     pub fn member_of(&self, node: NodeToken) -> Option<&MemberInfo> {
         self.members.values().find(|member| member.node == node)
     }
 
-    /// The removed member that had this id.
+    /// Returns the removed member that had the given id.
     pub fn removed_member(&self, id: ReplicaId) -> Option<&MemberInfo> {
         self.removed.get(&id)
     }
 
-    /// Whether this data folder has left the group for good. The removal of its successor counts too, since an
-    /// administrator means the node.
+    /// Whether the data directory `node` was permanently removed from the group. Removing a later member of the same
+    /// name counts too, because the administrator means to remove the node.
     pub fn is_folder_removed(&self, node: NodeToken) -> bool {
         let Some(last) = self.removed.values().rfind(|member| member.node == node) else { return false };
         self.removed.range(last.id..).any(|(id, member)| member.name == last.name && !self.replaced.contains(id))
     }
 
-    /// All stores.
+    /// Returns all stores, including lost and removed ones.
     pub fn stores(&self) -> &BTreeMap<StoreId, StoreInfo> {
         &self.stores
     }
 
-    /// The store with this data folder.
+    /// Returns the store that runs on the data directory `node`.
     pub fn store_of(&self, node: NodeToken) -> Option<&StoreInfo> {
         self.stores.values().find(|store| store.node == node)
     }
 
-    /// All shards.
+    /// Returns the descriptors of all shards.
     pub fn shards(&self) -> &BTreeMap<ShardId, Shard> {
         &self.shards
     }
 
-    /// All users, by name.
+    /// Returns all users, sorted by name.
     pub fn users(&self) -> &[User] {
         &self.users
     }
 
-    /// The end of the last backup, in seconds since 1970.
+    /// Returns when the last backup completed, in Unix seconds.
     pub fn last_backup(&self) -> Option<u64> {
         self.last_backup
     }
 
-    /// The second since 1970 of the last point of a continuous backup.
+    /// Returns the latest restore point of a continuous backup, in Unix seconds.
     pub fn last_point(&self) -> Option<u64> {
         self.last_point
     }
 
-    /// Recoveries that no leader of a shard has confirmed yet.
+    /// Returns the recoveries that no shard leader has confirmed yet.
     pub fn recoveries(&self) -> impl Iterator<Item = &Recovery> {
         self.recoveries.values()
     }
 
-    /// The shards that only `store` has and that never changed. It may not have created them yet.
+    /// Returns the shards that are still in their initial epoch and have their only replica on `store`. The store may
+    /// not have created them yet.
     pub fn new_shards(&self, store: StoreId) -> impl Iterator<Item = &Shard> {
         self.new_shards.of(store).map(|shard| &self.shards[&shard])
     }
 
-    /// The number of places of the stores in use by no location label, by the first, by the first two, and so on.
+    /// Returns the number of distinct locations among the Up stores: element `n` counts them by the first `n` location
+    /// labels.
     pub fn places(&self) -> &[usize] {
         &self.places
     }
@@ -264,7 +272,7 @@ impl Machine for MetaMachine {
     }
 
     fn apply(&mut self, command: Command, batch: &mut Batch) -> Result<Reply, EngineError> {
-        // These come often, and move no store.
+        // These commands are frequent and cannot change store locations, so they skip recounting those.
         let is_frequent = matches!(command, Command::PutShards(_) | Command::DropShards(_) | Command::TakeIds { .. });
         let before = invariant::is_checked().then(|| Before::new(self, &command));
         let reply = match command {
@@ -310,7 +318,8 @@ impl Machine for MetaMachine {
             Command::PutUser(user) => self.put_user(user, batch),
             Command::RemoveUser(name) => self.remove_user(&name, batch),
             Command::EditUser(name, edit) => self.edit_user(&name, edit, batch),
-            // Not the greater of both times: a clock that was far ahead once would silence the alert for good.
+            // Overwrite rather than take the maximum. Otherwise a clock that was once far ahead would silence the
+            // stale-backup alert forever.
             Command::NotePoint(time) => {
                 self.last_point = Some(time);
                 self.put(LAST_POINT, 0, &time, batch).map(|()| Reply::Done)
@@ -331,7 +340,7 @@ impl Machine for MetaMachine {
 
     fn apply_format6(&mut self, command: &[u8], batch: &mut Batch) -> Result<Reply, EngineError> {
         let command = decode(&format6::prophet_command(command)?)?;
-        // In format 6 a drain took no id.
+        // In format 6, a drain did not consume an id, so restore the counter after applying it.
         let next_id = matches!(command, Command::SetStoreState { .. }).then_some(self.head.next_id);
         let reply = self.apply(command, batch);
         self.head.next_id = next_id.unwrap_or(self.head.next_id);

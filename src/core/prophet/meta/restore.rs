@@ -1,4 +1,4 @@
-//! The metadata during a [restore](crate::restore) from snapshots.
+//! Metadata changes for a [restore](crate::restore) from volume snapshots.
 
 use super::{
     MetaMachine, Reply,
@@ -11,17 +11,18 @@ use crate::{
 };
 
 impl MetaMachine {
-    /// Whether some shards may still have to go on from their snapshots, or to regain their replicas.
+    /// Whether a restore is in progress, so that some shards may still have to be recovered or re-replicated.
     pub(in crate::prophet) fn is_restoring(&self) -> bool {
         self.restoring.is_some()
     }
 
-    /// Whether a restore is under way, and the replica is from before it.
+    /// Whether a restore is in progress and `replica` predates it.
     pub(in crate::prophet) fn is_fenced(&self, replica: ReplicaId) -> bool {
         self.restoring.is_some_and(|first| replica < first)
     }
 
-    /// Takes stores and shards from the `plan`. This member's own may be newer than any folder that has the keys.
+    /// Starts a restore by replacing the stores and shards with those in `plan`. This member's own descriptors are
+    /// discarded, because they may be newer than any data directory that has the keys.
     pub(in crate::prophet) fn begin_restore(
         &mut self,
         plan: &RestorePlan,
@@ -40,7 +41,8 @@ impl MetaMachine {
                 self.delete(DROPPED, shard.id.0, batch)?;
             }
         }
-        // The plan lacks a store that only the end of this log has registered. No node has waited for that one.
+        // A store registered only at the tail of this log is missing from the plan. No node waited for that store, so
+        // mark it as lost.
         let unknown =
             self.stores.values().filter(|store| plan.knowledge.stores.iter().all(|known| known.id != store.id));
         let lost: Vec<_> = unknown.map(|store| StoreInfo { state: StoreState::Lost, ..store.clone() }).collect();

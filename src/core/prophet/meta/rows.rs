@@ -1,4 +1,4 @@
-//! The rows of the metadata, and the hash over all of them.
+//! The storage format of the metadata rows, and their checksum.
 
 use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
@@ -48,7 +48,7 @@ impl MetaMachine {
         Ok(())
     }
 
-    /// Subtracts the hash of the present row from the sum.
+    /// Subtracts the hash of the existing row under `key`, if any, from the checksum.
     fn subtract(&mut self, key: &[u8], batch: &Batch) -> Result<(), EngineError> {
         if let Some(old) = batch.get(Table::Data, key)? {
             self.head.content = self.head.content.wrapping_sub(hash(key, &old));
@@ -56,12 +56,13 @@ impl MetaMachine {
         Ok(())
     }
 
-    /// The memory has exactly the rows that were written.
+    /// Checks that the in-memory metadata matches the checksum of the written rows. Runs only when invariant checks are
+    /// enabled.
     pub(super) fn check_rows(&self) {
         if !invariant::is_checked() {
             return;
         }
-        // Without users their row is empty, or was never written.
+        // If there are no users, the users row either holds an empty list or was never written.
         let users = hash(&row_key(USERS, 0), &encode(&self.users));
         let rest = self.head.content.wrapping_sub(self.hash_all_but_users());
         invariant!(
@@ -70,7 +71,7 @@ impl MetaMachine {
         );
     }
 
-    /// The sum over a hash of each row that the metadata in memory stand for.
+    /// Recomputes the checksum from the in-memory metadata, excluding the users row.
     fn hash_all_but_users(&self) -> u64 {
         let mut rows = Vec::new();
         rows.extend(self.members.iter().map(|(id, member)| (MEMBER, id.0, encode(member))));

@@ -1,4 +1,4 @@
-//! Shards, as their leaders report them, and those that go on without a majority.
+//! Shard metadata: the descriptors that leaders report, and the recoveries of shards that have lost their quorum.
 
 use super::{
     MetaMachine, Reply,
@@ -27,7 +27,8 @@ impl MetaMachine {
         Ok(())
     }
 
-    /// Whether [`Self::create_shards`] has made this shard at one of `cuts`, and not a later split at the same key.
+    /// Whether [`Self::create_shards`] created this shard at one of the split keys `cuts`, as opposed to a later split
+    /// at the same key.
     pub(in crate::prophet) fn is_initial(&self, shard: &Shard, cuts: &[Vec<u8>]) -> bool {
         let has_early_id = |first: &Shard| shard.id.0 <= first.id.0 + 2 * cuts.len() as u64;
         cuts.binary_search(&shard.range.start).is_ok() && self.shard_of(&[]).is_none_or(has_early_id)
@@ -49,23 +50,23 @@ impl MetaMachine {
         self.shards.get(&id).into_iter().for_each(|known| _ = self.starts.remove(&(known.range.start.clone(), id)));
     }
 
-    /// The shards that begin within `range`, ascending.
+    /// Returns the shards whose first key is in `range`, in key order.
     pub(in crate::prophet) fn beginning_in(&self, range: &KeyRange) -> impl Iterator<Item = &Shard> {
         let from = self.starts.range((range.start.clone(), ShardId(0))..);
         from.take_while(|(start, _)| range.contains(start)).map(|(_, id)| &self.shards[id])
     }
 
-    /// The last shard that begins before `key`.
+    /// Returns the last shard whose first key is less than `key`.
     pub(in crate::prophet) fn before(&self, key: &[u8]) -> Option<&Shard> {
         self.starts.range(..(key.to_vec(), ShardId(0))).next_back().map(|(_, id)| &self.shards[id])
     }
 
-    /// The shard that has `key`.
+    /// Returns the shard that contains `key`.
     pub(in crate::prophet) fn shard_of(&self, key: &[u8]) -> Option<&Shard> {
         self.before(&[key, &[0]].concat()).filter(|shard| shard.range.contains(key))
     }
 
-    /// The first key of a shard that has ended.
+    /// Returns the first key of `shard` if it was merged away, and `None` otherwise.
     pub(in crate::prophet) fn dropped(&self, shard: ShardId) -> Option<&[u8]> {
         self.dropped.get(&shard).map(Vec::as_slice)
     }
@@ -120,7 +121,8 @@ impl MetaMachine {
         Ok(Reply::Done)
     }
 
-    /// A leader reports the shard as it is after its recovery.
+    /// Removes `shard` from its pending recovery, if the descriptor is from after that recovery. Deletes the recovery
+    /// once none of its shards are left.
     fn end_recovery(&mut self, shard: &Shard, batch: &mut Batch) -> Result<(), EngineError> {
         let is_of = |target: &Shard| target.id == shard.id && target.epoch.losses() <= shard.epoch.losses();
         let Some(ended) = self.recoveries.values_mut().find(|recovery| recovery.into.iter().any(is_of)) else {

@@ -1,4 +1,4 @@
-//! Stores, as Prophet's group knows them.
+//! Store metadata: registration, persisted heartbeats and state changes.
 
 use super::{MetaMachine, Reply, rows::STORE};
 use crate::{
@@ -8,13 +8,13 @@ use crate::{
 };
 
 impl MetaMachine {
-    /// The lowest version among the stores in use.
+    /// Returns the lowest version, as selected by `of`, among the stores that are not lost or removed.
     pub(in crate::prophet) fn lowest_version(&self, of: impl Fn(&StoreInfo) -> ClusterVersion) -> ClusterVersion {
         let in_use = self.stores.values().filter(|store| !store.state.is_gone());
         in_use.map(of).min().unwrap_or_default()
     }
 
-    /// The version that all data folders have, if it is newer than that of the cluster.
+    /// Returns the version that all data directories have reached, if it is newer than the cluster version.
     pub(in crate::prophet) fn next_version(&self) -> Option<ClusterVersion> {
         let ready = self.lowest_version(|store| store.folder);
         (ready > self.version()).then_some(ready)
@@ -29,7 +29,7 @@ impl MetaMachine {
         if let Some(known) = self.store_of(info.node) {
             return Ok(Reply::Store(known.id));
         }
-        // Where some folders have the next version, all other nodes know it.
+        // Once any data directory has the next version, every node must support it, including this new one.
         let in_use = self.stores.values().filter(|store| !store.state.is_gone());
         let newest = in_use.map(|store| store.folder).max().unwrap_or_default().max(self.head.version);
         if let Some(why) = too_old(info.build, newest) {
@@ -58,7 +58,7 @@ impl MetaMachine {
             else {
                 continue;
             };
-            // A store's report does not change the decision about it.
+            // Keep the store's state: only Prophet changes it, never the store's own report.
             let state = known.state;
             self.put_store(StoreInfo { state, ..info }, batch)?;
         }
@@ -74,9 +74,9 @@ impl MetaMachine {
         let Some(info) = self.stores.get(&store).filter(|info| info.state != StoreState::Removed).cloned() else {
             return Ok(Reply::Void);
         };
-        // The store may have got a replica since the leader looked.
+        // Check again on apply: the store may have received a replica since the leader validated the command.
         let holds = || self.shards.values().any(|shard| shard.peer_on(store).is_some());
-        // Neither a heartbeat nor silence ends a drain.
+        // Missed heartbeats must not end a drain by marking the store Down.
         let by_itself = info.state == StoreState::Draining && state == StoreState::Down;
         let returns = info.state == StoreState::Lost && state != StoreState::Removed;
         if state == StoreState::Removed && holds() || by_itself || returns {
@@ -90,7 +90,7 @@ impl MetaMachine {
     }
 }
 
-/// The reason to refuse a node whose build does not know the version of the cluster.
+/// Returns an error message if a node's `build` does not support the cluster's `version`.
 pub(in crate::prophet) fn too_old(build: ClusterVersion, version: ClusterVersion) -> Option<String> {
     (build < version).then(|| {
         format!(

@@ -1,4 +1,5 @@
-//! The metadata of a member that goes on alone, and the policy that nodes keep for that case.
+//! Metadata changes for a member that forms a new group after a quorum loss, and the policy that nodes cache for that
+//! case.
 
 use super::{MetaMachine, rows::MEMBER};
 use crate::{
@@ -9,11 +10,12 @@ use crate::{
     wire::{Knowledge, MemberInfo, Policy, StoreInfo, StoreState},
 };
 
-/// More ids than Prophet gives while a member is behind.
+/// Number of ids to skip after a quorum loss. More than the lost members can have allocated while the survivor was
+/// behind.
 const IDS_SKIPPED: u64 = 1 << 32;
 
 impl MetaMachine {
-    /// The decisions of administrators.
+    /// Returns the state that administrators control: users, settings and draining stores.
     pub(in crate::prophet) fn policy(&self) -> Policy {
         let draining = self.stores.values().filter(|store| store.state == StoreState::Draining);
         Policy {
@@ -24,14 +26,14 @@ impl MetaMachine {
         }
     }
 
-    /// Gives the policy a new stamp.
+    /// Advances the policy stamp by consuming an id.
     pub(super) fn policy_changed(&mut self) {
         if migrate::stamps_policy(self.version()) {
             self.take_id();
         }
     }
 
-    /// The cluster by these metadata.
+    /// Returns what this member's metadata says about the cluster.
     pub(in crate::prophet) fn knowledge(&self) -> Knowledge {
         Knowledge {
             stores: self.stores.values().cloned().collect(),
@@ -42,12 +44,14 @@ impl MetaMachine {
         }
     }
 
-    /// Whether a member has ever gone on alone. Then a descriptor may be older than any number of moves.
+    /// Whether Prophet has ever recovered from a quorum loss. If so, a shard descriptor may have missed any number of
+    /// replica moves.
     pub(in crate::prophet) fn may_have_forgotten(&self) -> bool {
         self.head.next_id >= IDS_SKIPPED
     }
 
-    /// The other members are lost for good. They may have given ids that this one did not hear of.
+    /// Makes `own` the only member, because the others are permanently lost. Also skips the ids that they may have
+    /// allocated without this member's knowledge.
     pub(in crate::prophet) fn lose_all_but(&mut self, own: &MemberInfo, batch: &mut Batch) -> Result<(), EngineError> {
         self.put(MEMBER, own.id.0, own, batch)?;
         self.members.insert(own.id, own.clone());
@@ -56,12 +60,13 @@ impl MetaMachine {
             self.replace_member(id, batch)?;
         }
         self.head.next_id += IDS_SKIPPED;
-        // Each recovery and each restore ends here. They are no commands, so no other check follows them.
+        // Every recovery and restore ends here. Neither is a command, so the usual check after each command does not
+        // cover them.
         self.check_rows();
         Ok(())
     }
 
-    /// Takes over all that the nodes know and this member has missed.
+    /// Merges in everything that the other nodes know and this member has missed.
     pub(in crate::prophet) fn catch_up(&mut self, heard: Knowledge, batch: &mut Batch) -> Result<(), EngineError> {
         let mut known = self.knowledge();
         probe!(Recovery, heard.stamp() > known.stamp(), "a member of Prophet that goes on alone gets a newer policy");
@@ -86,7 +91,8 @@ impl MetaMachine {
             };
             self.put_store(StoreInfo { state, ..store }, batch)?;
         }
-        // A route cache may still have a shard whose keys an earlier recovery has given to another one.
+        // Drop superseded descriptors: a route cache may still have a shard whose keys an earlier recovery gave to
+        // another shard.
         let mut current: Vec<_> = Layout::new(&shards).shards.into_iter().map(|shard| shard.id).collect();
         current.sort_unstable();
         shards.retain(|shard| current.binary_search(&shard.id).is_ok());

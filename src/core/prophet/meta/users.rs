@@ -1,4 +1,4 @@
-//! The users of the cluster. They are one row, since there are few, and each change concerns all nodes.
+//! The users of the cluster. All users are stored in one row, since there are few and each change affects all nodes.
 
 use super::{MetaMachine, Reply, rows::USERS};
 use crate::{
@@ -6,7 +6,7 @@ use crate::{
     types::{Role, User, UserEdit},
 };
 
-/// Every node has all users in memory.
+/// Maximum number of users. Limited because every node keeps all users in memory.
 const USERS_MAX: usize = 1000;
 const GRANTS_MAX: usize = 100;
 const PREFIX_BYTES_MAX: usize = 4096;
@@ -68,7 +68,7 @@ fn mistake(user: &User) -> Option<String> {
         return Some(format!("the name {:?}: {valid}", user.name));
     }
     let is_long = user.grants.iter().any(|grant| grant.prefix.len() > PREFIX_BYTES_MAX);
-    // Members with older builds count a keyspace as a prefix, and all members must refuse the same commands.
+    // Count a keyspace as a prefix, as older builds do, because all members must reject the same commands.
     let counted = user.grants.len() + usize::from(user.keyspace.is_some());
     let is_over = is_long || counted > GRANTS_MAX;
     is_over.then(|| format!("{GRANTS_MAX} prefixes of {PREFIX_BYTES_MAX} bytes are valid"))

@@ -1,17 +1,19 @@
-//! Recovery of shards that have lost the majority of their replicas for good.
+//! Recovery of shards that have permanently lost their quorum.
 //!
-//! An administrator gives up stores whose data are lost ([`StoreState::Lost`]). Shards that keep a majority get new
-//! replicas as usual. Each of the others goes on with the data of one replica: the one with the longest log, which may
-//! lack the last writes. If no replica is left, the shard begins empty. After a [restore](crate::restore) from
-//! snapshots no replica counts for a majority, so every shard goes on in this way.
+//! An administrator declares stores whose data is gone as [`StoreState::Lost`]. Shards that still have a quorum are
+//! repaired as usual. Every other shard is recreated from the replica with the longest log, which may lack the latest
+//! writes. If no replica is left, the shard is recreated empty. After a [restore](crate::restore) from volume snapshots
+//! no existing replica counts towards a quorum, so every shard is recovered this way.
 //!
 //! Invariants:
-//! - a shard is recovered only after a time in which no leader reported it, and every store that may have its data did
-//!   report;
-//! - a shard goes on with no key of a shard that was split off it, however old Prophet's descriptor is;
-//! - no keys begin empty while a store reports rows of them, in a replica of any shard or in a remnant;
-//! - the decision is replicated before a store hears of it, so two replicas never both go on;
-//! - the new epoch is further ahead than a lost replica can have come, so whatever it says is old.
+//! - a shard is recovered only after a period in which no leader reported it, and every store that may have its data
+//!   did report;
+//! - a recovered shard never includes the keys of a shard that was split off it, however stale Prophet's descriptor is;
+//! - no key range is recreated empty while a store reports rows in it, whether in a replica of any shard or in an
+//!   orphaned range;
+//! - the decision is replicated before any store learns of it, so a shard is never recovered from two replicas;
+//! - the new epoch is higher than any that a lost replica can have reached, so all messages from such a replica are
+//!   stale.
 
 mod plan;
 mod refused;
@@ -25,7 +27,7 @@ use crate::{
     wire::{Recovery, StoreInfo, StoreState},
 };
 
-/// The refusal of a store that was given up.
+/// Returns the error message for a store that was declared lost.
 pub(super) fn given_up(store: &StoreInfo) -> String {
     format!(
         "{} was given up: its shards went on without it. Move its folder away and keep it, since it may have \
@@ -39,7 +41,8 @@ impl Prophet {
         self.meta().and_then(|meta| meta.stores().get(&store)).is_some_and(|store| store.state.is_gone())
     }
 
-    /// Decides how the shards go on whose majority was on lost stores.
+    /// Runs the recovery of shards whose quorum was on lost stores: at the end of each round, plans and proposes the
+    /// next recoveries.
     pub(super) fn recover_shards(&mut self) {
         let Some(meta) = self.meta() else { return };
         let lost: Vec<StoreId> =
@@ -57,7 +60,7 @@ impl Prophet {
         if leader.search().is_none() {
             leader.replace_search(Some(Search { since, ..Search::default() }));
         }
-        // By then the stores have reported which shards they lead, and which of their replicas know no leader.
+        // Wait long enough for every store to report which shards it leads, and which of its replicas have no leader.
         let promised = self.leader.view().stores.values().map(|heard| heard.info.silence_max()).max();
         if self.now.since(since) < self.patience().max(promised.unwrap_or_default()) {
             return;
@@ -66,7 +69,8 @@ impl Prophet {
         let last = self.leader.get_mut().replace_search(None).expect("it was made above");
         self.report_overdue(&last);
         let Plan { recoveries, blocked, outvoted, gaps, is_done } = self.plan(&last);
-        // A store takes no vote for a sought shard that it lacks, so no leader is elected before the order arrives.
+        // Keep ordered shards in the sought list. A store that lacks a sought shard ignores vote requests for it, so no
+        // leader is elected before the order arrives.
         let orders = recoveries.iter().chain(self.open_recoveries());
         let ordered: Vec<_> = orders.flat_map(|recovery| &recovery.into).cloned().collect();
         // Two shards may wait for each other, so the stores must report on both in the same round.
@@ -85,7 +89,8 @@ impl Prophet {
             }
             self.decide(reason);
         }
-        // A log that was applied for a recovery may have split off a shard that Prophet did not know of.
+        // Require `is_done` too: a log applied during a recovery may have split off a shard that Prophet did not know
+        // of.
         if is_restoring && is_confirmed && is_done {
             self.leader.get_mut().has_restored_shards = true;
             self.decide("every shard has gone on after the restore from snapshots".into());
@@ -97,13 +102,13 @@ impl Prophet {
         }
     }
 
-    /// Whether some shards may still have to go on from their snapshots.
+    /// Whether a restore is in progress and some shards may not have been recovered from their snapshots yet.
     pub(super) fn is_restoring(&self) -> bool {
         self.meta().is_some_and(|meta| meta.is_restoring()) && !self.leader.get().has_restored_shards
     }
 
-    /// Ends the restore once the shards have their replicas again. Until then they may
-    /// [fill the disks](super::cluster::Cluster::restoring_from) as far as those were filled before.
+    /// Completes the restore once all shards are fully replicated. Until then, new replicas may [fill the
+    /// disks](super::cluster::Cluster::restoring_from) as far as they were filled before.
     fn finish_restore(&mut self) {
         let Some(meta) = self.meta() else { return };
         let stores = meta.stores().values().filter(|store| matches!(store.state, StoreState::Up | StoreState::Down));
@@ -123,7 +128,8 @@ impl Prophet {
         self.meta().is_some_and(|meta| meta.shards().values().any(|shard| shard.peer_on(store).is_some()))
     }
 
-    /// Whether most voters are on stores that were not given up.
+    /// Whether a majority of the shard's voters still exist. Excludes voters on lost or removed stores, those fenced by
+    /// a restore, failed recovery targets, and replicas that have moved away.
     pub(super) fn keeps_majority(&self, shard: &Shard) -> bool {
         let is_in_use =
             |store| self.meta().is_some_and(|meta| meta.stores().contains_key(&store)) && !self.is_gone(store);
@@ -136,15 +142,15 @@ impl Prophet {
         2 * shard.voters().filter(is_left).count() > shard.voters().count()
     }
 
-    /// Whether the shard's descriptor may lack moves: a member of Prophet has gone on alone, and no leader of the shard
-    /// has reported to this one.
+    /// Whether the shard's descriptor may have missed replica moves: Prophet has recovered from a quorum loss, and the
+    /// shard has not reported to the current leader.
     fn is_unconfirmed(&self, shard: ShardId) -> bool {
         let may_have_forgotten = self.meta().is_some_and(|meta| meta.may_have_forgotten());
         may_have_forgotten && !self.leader.view().shards.contains_key(&shard) && !self.is_being_recovered(shard)
     }
 
-    /// Whether so many stores of the shard's voters lack its replica that the others are no majority. A merge that no
-    /// leader has reported leaves a shard so.
+    /// Whether at least half of the shard's voters are on stores that are gone or report having no replica of it. A
+    /// merge that no leader has reported leaves the absorbed shard in this state.
     fn is_evicted(&self, shard: &Shard) -> bool {
         let lacks = |peer: &&Peer| {
             self.is_gone(peer.store)
@@ -153,8 +159,8 @@ impl Prophet {
         2 * shard.voters().filter(lacks).count() >= shard.voters().count()
     }
 
-    /// Whether a store has yet to make this shard from a replica of its snapshot. A second order would outdate the first
-    /// one, which may take those rows at any moment.
+    /// Whether a store has yet to recreate `shard` from a replica in its restored snapshot. No second order may be
+    /// issued meanwhile: it would supersede the first, which may consume those rows at any moment.
     fn awaits_restored_rows(&self, shard: &Shard) -> bool {
         let Some(order) = self.open_recoveries().find(|order| order.into.iter().any(|target| target.id == shard.id))
         else {
@@ -165,7 +171,8 @@ impl Prophet {
             && heard.is_some_and(|heard| heard.leaderless.iter().any(|own| own.replica == order.replica))
     }
 
-    /// Whether the store has reported that it lacks a replica of an unconfirmed descriptor.
+    /// Whether the shard's descriptor may be stale, and the store of `peer` has reported that it does not have that
+    /// replica.
     fn has_moved(&self, shard: ShardId, peer: &Peer) -> bool {
         self.is_unconfirmed(shard)
             && self.leader.view().stores.get(&peer.store).is_some_and(|heard| {
@@ -175,7 +182,7 @@ impl Prophet {
             })
     }
 
-    /// Whether the replica that the shard was to go on with is quarantined.
+    /// Whether `store` has quarantined the source replica of the shard's pending recovery.
     fn has_failed(&self, shard: ShardId, store: StoreId) -> bool {
         let Some(heard) = self.leader.view().stores.get(&store).filter(|heard| !heard.quarantined.is_empty()) else {
             return false;
@@ -191,13 +198,13 @@ impl Prophet {
         self.leader.view().shards_heard.get(&shard).is_some_and(|heard| *heard >= since)
     }
 
-    /// The recoveries of which some shard has not been reported yet.
+    /// Returns the recoveries with a target shard that no leader has reported yet.
     fn open_recoveries(&self) -> impl Iterator<Item = &Recovery> {
         let all = self.meta().into_iter().flat_map(|meta| meta.recoveries());
         all.filter(|recovery| recovery.into.iter().any(|target| !self.is_recovered(target)))
     }
 
-    /// The shards whose data are sought.
+    /// Returns the shards for which the stores must report whether they have data.
     pub(super) fn sought(&self) -> Vec<ShardId> {
         self.leader.get().search().map_or_else(Vec::new, |search| {
             let is_open = |shard: &ShardId| self.is_being_recovered(*shard) || !self.had_leader(*shard, search.since);
@@ -205,19 +212,19 @@ impl Prophet {
         })
     }
 
-    /// Whether a store must still recover the shard, or another one from its rows.
+    /// Whether `shard` is the source or a target of a pending recovery.
     pub(super) fn is_being_recovered(&self, shard: ShardId) -> bool {
         let is_open = |target: &Shard| target.id == shard && !self.is_recovered(target);
         self.open_recoveries().any(|recovery| recovery.shard == shard || recovery.into.iter().any(is_open))
     }
 
-    /// Whether the leader of the recovered shard has reported it.
+    /// Whether a leader has reported the shard with its post-recovery epoch.
     fn is_recovered(&self, target: &Shard) -> bool {
         let heard = self.leader.view().shards.get(&target.id);
         heard.is_some_and(|heard| heard.route.shard.epoch.losses() >= target.epoch.losses())
     }
 
-    /// The recoveries for `store`.
+    /// Returns the recovery orders to send to `store`.
     pub(super) fn to_recover(&self, store: StoreId) -> Vec<Recovery> {
         let all = self.meta().into_iter().flat_map(|meta| meta.recoveries());
         let is_due =

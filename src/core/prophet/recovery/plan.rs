@@ -1,7 +1,8 @@
-//! Chooses the data with which each shard goes on that has lost its majority.
+//! Plans recoveries: chooses the data from which each shard that has lost its quorum is recreated.
 //!
-//! Descriptors may be older than splits, so the plan is made for the [`Layout`] of all that Prophet has heard. A
-//! replica whose log lacks a split has the rows of several shards. Those that do not go on with it become a remnant.
+//! Descriptors may predate splits, so the plan is based on the [`Layout`] of all descriptors that Prophet knows. A
+//! replica whose log lacks a split holds the rows of several shards. Rows that no recovered shard takes over become an
+//! orphaned range.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -13,41 +14,41 @@ use crate::{
     wire::{Leaderless, Recovery, StoreInfo, StoreState},
 };
 
-/// The next recoveries, and all that must wait.
+/// The result of one planning round: the recoveries to propose, and what is still blocked.
 #[derive(Default)]
 pub(super) struct Plan {
     pub recoveries: Vec<Recovery>,
     /// Shards that must wait, with the reasons.
     pub blocked: Vec<(ShardId, String)>,
-    /// All shards without a majority.
+    /// All shards that have lost their quorum.
     pub outvoted: BTreeSet<ShardId>,
-    /// Keys without a known shard, although every store has reported.
+    /// Key ranges without a known shard, although every store has reported.
     pub gaps: Vec<KeyRange>,
-    /// Whether all keys are in shards that have a majority.
+    /// Whether every key is in a shard that has a quorum.
     pub is_done: bool,
 }
 
-/// The state of the shard before another one, which it may have absorbed without a report.
+/// The state of a shard's left neighbour, which may have absorbed the shard in a merge that was never reported.
 #[derive(Clone, Copy, PartialEq)]
 enum Left {
-    /// Its leader has reported.
+    /// The neighbour's leader has reported.
     Led,
-    /// It has a majority, and no leader has reported.
+    /// The neighbour has a quorum, but no leader has reported.
     Silent,
-    /// It has lost its majority, now or earlier.
+    /// The neighbour has lost its quorum, in this recovery or an earlier one.
     Lost,
 }
 
 /// A recovery that is being planned.
 struct Draft {
     store: StoreId,
-    /// The replica that has the data.
+    /// The replica or orphaned range that provides the data.
     source: Leaderless,
     shards: Vec<Shard>,
 }
 
 impl Prophet {
-    /// Plans for all shards that have lost their majority and had no leader in this round of the `search`.
+    /// Plans recoveries for all shards that have lost their quorum and reported no leader during the round `search`.
     pub(super) fn plan(&mut self, search: &Search) -> Plan {
         let (Some(meta), Some(cluster)) = (self.meta(), self.look()) else { return Plan::default() };
         let emptiest = cluster.usable().min_by(|a, b| cluster.score(*a).total_cmp(&cluster.score(*b)));
@@ -66,7 +67,8 @@ impl Prophet {
         let Layout { shards, gaps } =
             Layout::new(known.chain(led).chain(reports.iter().map(|(_, replica)| &replica.shard)));
         let (mut plan, mut drafts, mut without_data) = (Plan::default(), Vec::new(), VecDeque::new());
-        // The keys of shards that may yet need the rows of an unsplit replica, and the shards without a majority.
+        // Collect the key ranges that may still need the rows of a replica that missed a split, and the shards without
+        // a quorum.
         let (mut open, mut outvoted) = (Vec::new(), BTreeSet::new());
         let mut left = Left::Led;
         for shard in &shards {
@@ -76,7 +78,7 @@ impl Prophet {
             if self.had_leader(shard.id, search.since) {
                 continue;
             }
-            // A replica of a merged shard is in the layout if the other one has gone on without its keys.
+            // A merged shard can reappear in the layout if the shard that absorbed it was recovered without its keys.
             let is_absorbed = before == Left::Lost && self.is_evicted(shard) && !self.awaits_restored_rows(shard);
             let is_merged = meta.dropped(shard.id).is_some() || is_absorbed;
             if self.keeps_majority(shard) && !is_refused(shard) && !is_merged {
@@ -112,7 +114,8 @@ impl Prophet {
         }
         plan.is_done = outvoted.is_empty() && plan.blocked.is_empty() && gaps.is_empty();
         plan.outvoted = outvoted.clone();
-        // The recovery of one shard frees keys on the stores of others. These stores must have been asked before.
+        // Recovering one shard frees keys on the stores of other shards, so wait until the stores have been asked about
+        // every blocked shard.
         if plan.blocked.iter().any(|(shard, _)| !outvoted.contains(shard) && !search.sought.contains(shard)) {
             let waiting = drafts.iter().flat_map(|draft: &Draft| &draft.shards).chain(&without_data);
             plan.blocked
@@ -123,7 +126,7 @@ impl Prophet {
         let is_complete = silent.is_empty() && heard.iter().all(|(_, heard)| has_told_all(heard));
         plan.gaps = if is_complete { gaps.clone() } else { Vec::new() };
         for range in gaps {
-            // A shard that has just been split off is reported within a round.
+            // Treat a gap as lost only if the previous round had it too. A newly split shard reports within one round.
             match is_complete
                 && search.gaps.contains(&range)
                 && !self.leader.view().merges.is_offered(&range, search.since)
@@ -132,7 +135,8 @@ impl Prophet {
                 false => open.push(range),
             }
         }
-        // A member of a shard that keeps its majority is no source. It will apply the split, or leave a remnant.
+        // A member of a shard that still has its quorum cannot be a source. That replica will either apply the split or
+        // leave an orphaned range.
         let kept = shards.iter().filter(|shard| !outvoted.contains(&shard.id));
         let members: BTreeSet<_> = kept.flat_map(|shard| &shard.peers).map(|peer| peer.replica).collect();
         let (lagging, mut sources): (Vec<_>, Vec<_>) =
@@ -141,7 +145,7 @@ impl Prophet {
         let mut empty = Vec::new();
         while let Some(mut shard) = without_data.pop_front() {
             if let Some((store, _)) = lagging.iter().find(|(_, replica)| replica.shard.range.overlaps(&shard.range)) {
-                // Keys without a known shard have no id to be listed under.
+                // A range without a known shard has no id under which to list it as blocked.
                 if !shard.peers.is_empty() {
                     let why = format!("{} has its rows in a replica that has yet to catch up", self.name_of(*store));
                     plan.blocked.push((shard.id, format!("its majority is lost, and {why}")));
@@ -161,8 +165,8 @@ impl Prophet {
             }
         }
         let has_open_rows = |replica: &&Leaderless| open.iter().any(|range| range.overlaps(&replica.shard.range));
-        // Prophet keeps one order for each shard that is a source. The last one is that of the shard itself, since its
-        // other replicas lose their logs when it has gone on.
+        // Prophet keeps only one order per source shard. The order that recovers the source shard itself must come
+        // last, because that shard's other replicas lose their logs once it is recovered.
         let is_under_way = |recovery: &&Recovery| recovery.into.iter().all(|target| !outvoted.contains(&target.id));
         let mut busy: BTreeSet<_> =
             self.open_recoveries().filter(is_under_way).map(|recovery| recovery.shard).collect();
@@ -170,7 +174,8 @@ impl Prophet {
         drafts.retain(|draft| busy.insert(draft.source.shard.id));
         empty.retain(|shard| !busy.contains(&shard.id));
         let needed = reports.iter().map(|(_, replica)| *replica).filter(has_open_rows);
-        // A shard that waits keeps its replicas, since a source is destroyed, and its remnant has no log.
+        // Do not use a blocked shard's replica as a source: a source is destroyed, and the orphaned range that it
+        // leaves has no log.
         let waiting = plan.blocked.iter().map(|(shard, _)| *shard);
         let needed: BTreeSet<_> = needed.map(|replica| replica.shard.id).chain(waiting).collect();
         drafts.retain(|draft| !needed.contains(&draft.source.shard.id));
@@ -180,7 +185,7 @@ impl Prophet {
         plan
     }
 
-    /// The reason why a shard without a majority must wait.
+    /// Returns the reason why a shard without a quorum cannot be recovered yet, if any.
     fn obstacle(
         &self,
         shard: &Shard,
@@ -188,7 +193,8 @@ impl Prophet {
         silent: &[&StoreInfo],
         heard: &[(StoreId, &HeardStore)],
     ) -> Option<String> {
-        // The replicas of a store that is down may all have been replaced. Without data even an old copy would count.
+        // Do not wait for a Down store whose replicas have all been replaced, unless no data is known. In that case
+        // even a stale copy is valuable.
         let is_needed =
             |store: &&&StoreInfo| !has_data || store.state != StoreState::Down || self.holds_replicas(store.id);
         if let Some(store) = silent.iter().find(is_needed) {
@@ -198,21 +204,23 @@ impl Prophet {
         Some(format!("{} may have data of it, and is asked", self.name_of(*store)))
     }
 
-    /// The order for `store`. `None` if there are no ids now.
+    /// Builds the order that recovers `shards` on `store` from `source`. Returns `None` if no ids are available now.
     fn recovery(&mut self, store: StoreId, source: Option<Leaderless>, shards: Vec<Shard>) -> Option<Recovery> {
         let into: Vec<_> = shards.into_iter().map(|old| self.renewed(old, store)).collect::<Option<_>>()?;
         let (shard, replica) = source.map_or((into[0].id, ReplicaId::NONE), |source| (source.shard.id, source.replica));
         Some(Recovery { shard, replica, into })
     }
 
-    /// The shard as it goes on, with one new replica on `store`.
+    /// Builds the descriptor of the recovered shard, with a new epoch and a single new replica on `store`.
     fn renewed(&mut self, old: Shard, store: StoreId) -> Option<Shard> {
         let meta = self.meta()?;
-        // The lost replicas may have absorbed the next shard, and with it its counters.
+        // The lost replicas may have absorbed the next shard and inherited its epoch counters, so start from the higher
+        // epoch.
         let next = meta.shard_of(&old.range.end).filter(|_| !old.range.end.is_empty());
         let next = next.filter(|next| next.epoch.losses() > old.epoch.losses());
         let epoch = next.map_or(old.epoch, |next| next.epoch);
-        // The losses become the generation of the shard's versions, which a restore may have raised without a loss.
+        // The epoch's loss count becomes the generation of the shard's versions. A restore may have raised the
+        // generation without any loss.
         let epoch = epoch.with_losses_at_least(meta.settings().first_generation).after_loss();
         let is_new = old.peers.is_empty() || meta.dropped(old.id).is_some();
         let id = if is_new { ShardId(self.leader.get_mut().take_ids(1)?) } else { old.id };
@@ -221,25 +229,26 @@ impl Prophet {
     }
 }
 
-/// Stands for the lost shards of `range`, whose descriptors no node has. It has no replicas, and gets a new id.
+/// Returns a placeholder for the lost shards in `range`, whose descriptors no node has. The placeholder has no
+/// replicas, and gets a new id when it is recovered.
 fn unnamed(range: KeyRange, others: &[Shard]) -> Shard {
     let epoch = others.iter().map(|shard| shard.epoch).max_by_key(|epoch| epoch.losses()).unwrap_or(Epoch::FIRST);
     Shard { id: ShardId::METADATA, range, epoch, peers: Vec::new() }
 }
 
-/// A replica or a remnant, and its store.
+/// A replica or an orphaned range that can provide data for a recovery, with its store.
 type Source<'a> = (StoreId, &'a Leaderless);
 
-/// The replica with the latest data, among those of one shard.
+/// Returns the most up-to-date of the given replicas, which must belong to one shard.
 fn longest<'a>(reports: impl Iterator<Item = Source<'a>>) -> Option<Source<'a>> {
     reports.max_by_key(|(_, replica)| (replica.shard.epoch.losses(), replica.log_end, replica.replica))
 }
 
-/// The latest rows of the first key in `range`, if there are any. Also the rest of `range` from the key on at which
-/// later rows begin, since that needs a source of its own.
+/// Returns the source with the newest rows for the first key of `range`, if any. If a newer source begins inside
+/// `range`, also returns the rest of the range from there on, which needs its own source.
 fn choose_rows<'a>(sources: &[Source<'a>], range: &KeyRange) -> (Option<Source<'a>>, Option<KeyRange>) {
     let with_first_key = || sources.iter().copied().filter(|(_, source)| source.shard.range.contains(&range.start));
-    // The version of a key rises with each split and merge, so the highest one is that of its last owner.
+    // The epoch version increases with each split and merge, so the highest version identifies the key's last owner.
     let version = |source: &Leaderless| source.shard.epoch.version;
     let owner = with_first_key().map(|(_, source)| source).max_by_key(|source| version(source));
     let best =
@@ -249,7 +258,7 @@ fn choose_rows<'a>(sources: &[Source<'a>], range: &KeyRange) -> (Option<Source<'
     (best, start.map(|start| KeyRange { start: start.clone(), end: range.end.clone() }))
 }
 
-/// `shard` goes on with its rows in `source`, which had these keys before a split or a merge.
+/// Plans to recover `shard` from `source`, which owned its keys before a split or a merge.
 fn add_rows(drafts: &mut Vec<Draft>, store: StoreId, source: &Leaderless, shard: Shard) {
     probe!(Recovery, "a shard goes on with the rows of a replica that has missed its split");
     match drafts.iter_mut().find(|draft| draft.source == *source) {
@@ -258,8 +267,8 @@ fn add_rows(drafts: &mut Vec<Draft>, store: StoreId, source: &Leaderless, shard:
     }
 }
 
-/// Whether the store may have data of the shard that it has not reported as without a leader. If other data are known,
-/// only a member counts, and no quarantined one.
+/// Whether the store may have data for the shard that it has not reported yet. If another copy is already known
+/// (`is_known`), only a store with an unquarantined member of the shard counts.
 fn may_have_data(shard: &Shard, store: StoreId, heard: &HeardStore, is_known: bool) -> bool {
     let has_reported =
         heard.without.contains(&shard.id) || heard.leaderless.iter().any(|other| other.shard.id == shard.id);

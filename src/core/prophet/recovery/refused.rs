@@ -1,7 +1,8 @@
-//! Orders that a store does not carry out.
+//! Handles recovery orders that a store does not execute.
 //!
-//! A store refuses an order that has keys of a shard with a leader. Prophet withholds such an order once it has heard
-//! of that shard, and plans it again after a round. Any order that is open for a whole round is reported.
+//! A store rejects an order that covers keys of a shard with a leader. Once Prophet learns of that shard, it withholds
+//! the order and replans it after one round. Any order that stays pending for a whole round is reported to the
+//! administrator.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +14,8 @@ use crate::{
 };
 
 impl Prophet {
-    /// The open orders that no store may get.
+    /// Returns the pending recovery orders that must not be sent, because they cover the first key of another shard
+    /// that has reported a leader.
     pub(super) fn withheld(&self) -> Vec<Withheld> {
         let starts: BTreeSet<_> =
             self.leader.view().shards.values().map(|heard| &heard.route.shard.range.start).collect();
@@ -29,14 +31,14 @@ impl Prophet {
             .collect()
     }
 
-    /// The shards that need another order, without the keys that were split off them.
+    /// Returns the shards that need a new recovery order, trimmed to exclude the keys that were split off.
     pub(super) fn to_plan_again(&self, search: &Search) -> Vec<Shard> {
         let void = search.withheld.iter().filter(|withheld| self.is_undone(&withheld.order, search));
         void.flat_map(|withheld| &withheld.cut).filter(|shard| !self.is_superseded(shard)).cloned().collect()
     }
 
-    /// Whether the store has reported that it has not carried out the order. Only the second half of the round counts,
-    /// since the order may have been on its way when the round began.
+    /// Whether the store's heartbeat shows that it has not executed `order`. Only heartbeats from the second half of
+    /// the round count, since the order may have been in flight when the round began.
     fn is_undone(&self, order: &Recovery, search: &Search) -> bool {
         let heard = self.leader.view().stores.get(&order.into[0].peers[0].store);
         heard.filter(|heard| self.now.since(heard.at) < self.now.since(search.since) / 2).is_some_and(|heard| {
@@ -45,13 +47,13 @@ impl Prophet {
         })
     }
 
-    /// Whether a later order was decided for the shard.
+    /// Whether a later recovery was decided for the shard.
     pub(super) fn is_superseded(&self, target: &Shard) -> bool {
         let known = self.meta().and_then(|meta| meta.shards().get(&target.id));
         known.is_some_and(|known| known.epoch.losses() > target.epoch.losses())
     }
 
-    /// Tells the administrator of the orders that were open during the whole round.
+    /// Reports to the administrator the recovery orders that stayed pending for the whole round.
     pub(super) fn report_overdue(&mut self, search: &Search) {
         for target in &search.ordered {
             let (shard, store) = (target.id, target.peers[0].store);

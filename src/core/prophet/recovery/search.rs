@@ -1,28 +1,29 @@
-//! The state that one round of a recovery hands to the next.
+//! The state that one round of shard recovery passes to the next.
 
 use crate::{
     types::{Instant, KeyRange, Shard, ShardId},
     wire::Recovery,
 };
 
-/// One round of the search for shards without a majority.
+/// One round of the search for shards that have lost their quorum.
 #[derive(Default)]
 pub(in crate::prophet) struct Search {
-    /// Only later reports count.
+    /// When the round began. Only heartbeats received since then count.
     pub since: Instant,
-    /// Shards that may have data on a store that has not said so.
+    /// Shards that the stores are asked about in this round, because a store may have unreported data for them.
     pub sought: Vec<ShardId>,
-    /// The gaps of the last plan.
+    /// Key ranges that had no known shard in the previous round's plan.
     pub gaps: Vec<KeyRange>,
-    /// The shards of the orders that were open when the round began.
+    /// The target shards of the recovery orders that were pending when the round began.
     pub ordered: Vec<Shard>,
-    /// The orders that no store gets in this round.
+    /// Recovery orders that are not sent in this round.
     pub withheld: Vec<Withheld>,
 }
 
-/// An order with keys of a shard that was split off, and whose leader has reported only after the plan.
+/// A recovery order that is held back because it covers the keys of a split-off shard, whose leader reported only after
+/// the order was planned.
 pub(in crate::prophet) struct Withheld {
     pub order: Recovery,
-    /// The shards of the order, each up to the first key of such a shard.
+    /// The order's target shards, each trimmed to end where a split-off shard begins.
     pub cut: Vec<Shard>,
 }

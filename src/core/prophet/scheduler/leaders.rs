@@ -1,5 +1,5 @@
-//! Balances leaderships, from the store with the most to a voter's store with the fewest. A store with a
-//! [handicap](Handicap) gives up all leaderships that a store with a lesser one can take.
+//! Balances leaders by moving them from the store with the most to the voter whose store has the fewest. A store that
+//! is [unfit to lead](Handicap) transfers all leaders that a fitter store can take.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -14,13 +14,14 @@ use crate::{
     wire::{ShardHeartbeat, ShardStep},
 };
 
-/// The next leadership to move.
+/// Returns the next leader transfer, if one is needed.
 pub fn schedule(cluster: &Cluster, search: &mut Search) -> Option<(ShardId, OperatorDraft)> {
     let counts = counts(cluster);
     relieve(cluster, &counts).or_else(|| even_out(cluster, &counts, search))
 }
 
-/// Moves the first leadership that has a better store, from the stores with the worst handicap first.
+/// Returns a transfer that moves a leader from a store that is unfit to lead to a fitter one. Starts with the least fit
+/// stores.
 fn relieve(cluster: &Cluster, counts: &BTreeMap<StoreId, f64>) -> Option<(ShardId, OperatorDraft)> {
     let least = counts.keys().map(|store| cluster.handicap(*store)).min()?;
     let unfit = cluster.view.stores.keys().copied().filter(|store| cluster.handicap(*store) > least);
@@ -40,7 +41,7 @@ fn relieve_store(
             return None;
         }
         let rank = |peer: &Peer| match cluster.handicap(peer.store) {
-            // The verdict may follow in a moment.
+            // Treat a suspect as slow, since it may be marked slow at any moment.
             own if cluster.view.conditions.is_suspect(peer.store) => own.max(Handicap::Slow),
             own => own,
         };
@@ -70,7 +71,7 @@ fn even_out(
     search.find(givers, |giver| give(cluster, counts, giver, gap))
 }
 
-/// The first of the giver's leaderships that may go to the voter's store with the fewest.
+/// Returns the transfer of one leader from `giver` to the eligible store with the fewest leaders.
 fn give(
     cluster: &Cluster,
     counts: &BTreeMap<StoreId, f64>,
@@ -78,7 +79,7 @@ fn give(
     gap: f64,
 ) -> Option<(ShardId, OperatorDraft)> {
     let many = *counts.get(&giver)?;
-    // The giver must keep at least as many as the taker gets.
+    // After the transfer, the source must still have at least as many leaders as the target.
     let fewer = |taker| {
         counts.get(&taker).copied().filter(|few| many - few > gap && cluster.bars_balance(giver, taker).is_none())
     };
@@ -94,13 +95,13 @@ fn give(
     Some((heartbeat.route.shard.id, draft))
 }
 
-/// The difference in leaderships that is allowed.
+/// Returns the tolerated difference in leader count between two stores.
 fn gap(counts: &BTreeMap<StoreId, f64>) -> f64 {
     let average = counts.values().sum::<f64>() / counts.len().max(1) as f64;
     (average * TOLERANCE).max(1.0)
 }
 
-/// The reason why the shard's leadership stays.
+/// Explains why balancing does not move the shard's leader.
 pub fn why_still(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> String {
     let counts = counts(cluster);
     let gap = gap(&counts);
@@ -126,7 +127,7 @@ pub fn why_still(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> String {
     reasons.collect::<Vec<_>>().join("; ")
 }
 
-/// Leaderships of the stores in use. A leadership on its way counts for its next store.
+/// Counts the leaders on each usable store. A transfer in progress counts towards its target.
 fn counts(cluster: &Cluster) -> BTreeMap<StoreId, f64> {
     let mut counts: BTreeMap<_, _> =
         cluster.usable().map(|store| (store, cluster.view.load(store).leaders as f64)).collect();

@@ -1,8 +1,9 @@
-//! Balance. Each scheduler gives one operator at a time, as long as it finds one and its limit allows it.
+//! Balancing schedulers. Each call to a scheduler returns one operator, and Prophet keeps calling until the scheduler
+//! finds none or its limit is reached.
 //!
 //! Invariants, so that no move is undone:
-//! - after a move for balance the taker has less than the giver had;
-//! - no move brings a replica nearer to its peers, or fills a disk so far that it would shed one.
+//! - after a balancing move, the target has less load than the source had before;
+//! - no move brings a replica nearer to its peers, or fills a disk so much that it would have to shed a replica.
 
 pub mod leaders;
 mod search;
@@ -22,26 +23,28 @@ use crate::{
     wire::ShardHeartbeat,
 };
 
-/// A scheduler gives the next operator. It may take several rounds to look at all stores.
+/// A scheduler: returns the next operator to start, if any. Visiting all stores may take several rounds.
 pub type Scheduler = fn(&Cluster, &mut Search) -> Option<(ShardId, OperatorDraft)>;
 
-/// All schedulers with the kind of their operators. Full stores shed before balance makes their takers busy.
+/// All schedulers, with the kind of operator that each creates. The space scheduler runs before the shard balancer, so
+/// that full stores can shed replicas before balancing occupies the target stores.
 pub const ALL: [(Kind, Scheduler); 3] = [
     (Kind::BalanceLeaders, leaders::schedule),
     (Kind::BalanceShards, space::schedule),
     (Kind::BalanceShards, shards::schedule),
 ];
 
-/// Differences below this part of the average are ignored.
+/// Load differences below this fraction of the average are ignored.
 const TOLERANCE: f64 = 0.03;
 
-/// The reason why a shard may not be moved for balance: it must be fully replicated, calm and without an operator.
+/// Returns the reason why balancing may not move the shard, if any. A movable shard is fully replicated, and has no
+/// unresponsive or quarantined replica and no operator.
 pub fn unrest(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Option<String> {
     let silent = || heartbeat.down.first().map(|(silent, _)| format!("{silent} is silent"));
     change_under_way(cluster, heartbeat).or_else(silent)
 }
 
-/// The reason why the shard's members are changing, or are about to.
+/// Returns the reason why the shard's membership is changing or about to change, if any.
 fn change_under_way(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Option<String> {
     let shard = &heartbeat.route.shard;
     let (voters, wanted) = (shard.voters().count(), cluster.settings.max_replicas);
@@ -59,12 +62,13 @@ fn is_calm(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> bool {
     unrest(cluster, heartbeat).is_none()
 }
 
-/// The stores of the shard's replicas, except `giver`.
+/// Returns the stores of the shard's replicas, except `giver`.
 fn others(heartbeat: &ShardHeartbeat, giver: StoreId) -> impl Iterator<Item = StoreId> {
     heartbeat.route.shard.peers.iter().map(|peer| peer.store).filter(move |store| *store != giver)
 }
 
-/// The reason why the shard's replica may not move from `giver` to `taker`, whose disk may get as full as `limit`.
+/// Returns the reason why the shard's replica may not move from `giver` to `taker`, if any. `limit` is the worst space
+/// level that the target may reach.
 fn misfit(
     cluster: &Cluster,
     heartbeat: &ShardHeartbeat,

@@ -1,28 +1,31 @@
-//! A scheduler looks for a store that can give something. In a large cluster it may look at all shards in vain, again
-//! and again. So it looks at a limited number of them in a round, and the next round goes on with the other stores.
+//! Bounds the work of a scheduler's search for a source store. In a large cluster, a scheduler could otherwise scan all
+//! shards in every round without finding a move. Each round therefore scans a limited number of replicas, and the next
+//! round continues with the remaining stores.
 
 use std::collections::BTreeSet;
 
 use crate::types::StoreId;
 
-/// Replicas on the stores that a scheduler looks at in vain in one round: some milliseconds of work.
+/// Maximum number of replicas that a scheduler scans per round without finding a move. Amounts to a few milliseconds of
+/// work.
 const IN_VAIN_MAX: u64 = 20_000;
 
-/// How far a scheduler has come.
+/// A scheduler's progress in scanning the stores, kept across rounds.
 #[derive(Clone, Debug, Default)]
 pub struct Search {
-    /// Stores that earlier rounds have looked at in vain.
+    /// Stores that earlier rounds scanned without finding a move.
     passed: BTreeSet<StoreId>,
     in_vain: u64,
 }
 
 impl Search {
-    /// Begins a round.
+    /// Starts a new round by resetting the scan budget.
     pub fn begin(&mut self) {
         self.in_vain = 0;
     }
 
-    /// The first result of `look` for one of `stores`, which come with the number of their replicas.
+    /// Calls `look` on each store that earlier rounds have not ruled out, and returns the first result. Each store
+    /// comes with its replica count, which a fruitless scan charges to the round's budget.
     pub fn find<T>(
         &mut self,
         stores: impl Iterator<Item = (StoreId, u64)>,

@@ -1,6 +1,6 @@
-//! Balances replicas by number and size, from the store with the highest load for its capacity to one with a low load.
-//! Among the moves that balance needs, it prefers those that keep a store's [partners](crate::prophet::partners) few.
-//! It starts none for that alone.
+//! Balances replicas by count and size, moving them from the store with the highest load relative to its capacity to a
+//! store with a low load. Among the moves that balancing needs, prefers those that keep the number of
+//! [copysets](crate::prophet::partners) small, but never moves a replica only for that purpose.
 
 use std::{cmp::Reverse, collections::BTreeSet, iter::once};
 
@@ -19,33 +19,36 @@ use crate::{
     wire::ShardHeartbeat,
 };
 
-/// Once a move is found, so many further shards of its giver are looked at, and so many takers for each.
+/// Number of further shards on the source store to compare after the first possible move is found.
 const COMPARED_SHARDS: Threshold<usize> = threshold!("compared-shards", 256);
+/// Maximum number of target stores to compare for each shard.
 const COMPARED_TAKERS: usize = 8;
 
-/// The loads that decide which moves are allowed.
+/// The load thresholds that determine which moves are allowed.
 #[derive(Clone, Copy)]
 struct Levels {
     average: f64,
-    /// The difference between two stores that is allowed.
+    /// The tolerated difference in load between two stores.
     gap: f64,
 }
 
-/// A move of one replica, with the shards that its peers share with the taker, less those with the giver.
+/// A candidate move of one replica.
 #[derive(Clone, Copy)]
 struct Move {
     taker: Taker,
+    /// The number of shards that the other replicas' stores have in common with the target, minus the number that they
+    /// have in common with the source.
     affinity_gain: i64,
 }
 
 impl Move {
-    /// The greater one is the better move.
+    /// Returns a sort key that is greater for better moves.
     fn merit(&self) -> (i64, Reverse<usize>) {
         (self.affinity_gain, Reverse(self.taker.rank))
     }
 }
 
-/// The next replica to move: from the store with the highest load that can give one, to one with a low load.
+/// Returns the next replica move: from the most loaded store that has a movable replica, to a store with a low load.
 pub fn schedule(cluster: &Cluster, search: &mut Search) -> Option<(ShardId, OperatorDraft)> {
     let (stores, levels) = scores(cluster);
     let (_, highest) = *stores.first()?;
@@ -58,18 +61,18 @@ pub fn schedule(cluster: &Cluster, search: &mut Search) -> Option<(ShardId, Oper
     search.find(givers, |giver| give(cluster, giver, &takers, levels, gain_min))
 }
 
-/// Whether balance would be reached if the other replicas of the shards that are moving followed their first one. No
-/// further shard may leave its set of stores then: balance would end with many shards halfway between two sets.
+/// Whether the cluster would be balanced once the shards that are already moving had moved their other replicas too. No
+/// further shard may then leave its copyset, or balancing would end with many shards halfway between two copysets.
 fn must_await_moves(cluster: &Cluster, stores: &[(StoreId, f64)], average: f64) -> bool {
     let replicas = cluster.settings.max_replicas;
     let following = cluster.view.operators.count(Kind::BalanceShards) * (replicas as u64 - 1);
     let surplus: f64 = stores.iter().map(|(store, load)| (load - average).max(0.0) * cluster.view.share(*store)).sum();
-    // Fewer stores have no two sets that are disjoint.
+    // With fewer than `2 * replicas` stores, no two copysets are disjoint.
     stores.len() >= 2 * replicas && following > 0 && following as f64 >= surplus
 }
 
-/// The giver's move that gains most affinity. A shard that has begun to leave a set of stores has little affinity to
-/// the rest of it, so its other replicas follow, and they go to the partners of the first one.
+/// Returns the move from `giver` that gains the most affinity. A shard that has begun to leave a copyset has little
+/// affinity with the rest of it, so its other replicas move next, to the copyset of the first moved replica.
 fn give(
     cluster: &Cluster,
     giver: StoreId,
@@ -106,7 +109,7 @@ fn give(
     Some((shard.id, OperatorDraft { add, remove, ..OperatorDraft::new(Kind::BalanceShards, reason) }))
 }
 
-/// The best move of this shard's replica on the giver. Its peers are on the stores `others`.
+/// Returns the best move for the shard's replica on `giver`. `others` are the stores of the shard's other replicas.
 fn best_move(
     cluster: &Cluster,
     heartbeat: &ShardHeartbeat,
@@ -121,7 +124,7 @@ fn best_move(
     let mut allowed =
         lower.filter(|taker| obstacle(cluster, heartbeat, giver, taker.store, load - taker.load).is_none());
     let lowest = allowed.next()?;
-    // A taker above the average would have to give a replica away again.
+    // Skip targets that would end up above the average load, since they would have to give a replica away again.
     let further = allowed
         .take(COMPARED_TAKERS - 1)
         .take_while(|taker| taker.load + weight / cluster.view.share(taker.store) <= average);
@@ -131,18 +134,19 @@ fn best_move(
     moves.max_by_key(Move::merit)
 }
 
-/// The loads of the stores in use, the highest first.
+/// Returns the usable stores with their loads, highest first, and the thresholds derived from those loads.
 fn scores(cluster: &Cluster) -> (Vec<(StoreId, f64)>, Levels) {
     let mut stores: Vec<_> = cluster.usable().map(|store| (store, cluster.score(store))).collect();
     stores.sort_by(|a, b| b.1.total_cmp(&a.1).then(a.0.cmp(&b.0)));
-    // Each store counts by its capacity, or one replica on a tiny disk would widen the gap between all others.
+    // Weight the average by capacity. Otherwise one replica on a tiny disk would widen the tolerated gap between all
+    // other stores.
     let shares: f64 = stores.iter().map(|(store, _)| cluster.view.share(*store)).sum();
     let loads: f64 = stores.iter().map(|(store, score)| score * cluster.view.share(*store)).sum();
     let average = if stores.is_empty() { 0.0 } else { loads / shares };
     (stores, Levels { average, gap: (average * TOLERANCE).max(1.0) })
 }
 
-/// The reason why the replicas of a calm shard stay.
+/// Explains why balancing does not move any replica of a healthy shard.
 pub fn why_still(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> String {
     let (stores, Levels { gap, .. }) = scores(cluster);
     let givers = || stores.iter().filter(|(store, _)| heartbeat.route.shard.peer_on(*store).is_some());
@@ -164,7 +168,8 @@ pub fn why_still(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> String {
     reasons.collect::<Vec<_>>().join("; ")
 }
 
-/// The reason why a calm shard's replica may not move from `giver` to `taker`; `None` if it may.
+/// Returns the reason why a healthy shard's replica may not move from `giver` to `taker`, if any. `difference` is the
+/// difference between their loads.
 fn obstacle(
     cluster: &Cluster,
     heartbeat: &ShardHeartbeat,
@@ -172,7 +177,8 @@ fn obstacle(
     taker: StoreId,
     difference: f64,
 ) -> Option<String> {
-    // A store that has shed replicas has a low load, and must not get them back from stores with more space.
+    // A store that has shed replicas for lack of space has a low load, but must not get them back from stores with more
+    // space.
     if let Some(why) = misfit(cluster, heartbeat, giver, taker, cluster.space(giver).min(Space::Tight)) {
         return Some(why);
     }
@@ -182,8 +188,9 @@ fn obstacle(
     })
 }
 
-/// The difference in load that the move of a replica with this weight needs, so that the giver keeps as much as the
-/// taker gets. A smaller giver counts as large as the taker, or a tiny disk could never lose its last replica.
+/// Returns the minimum load difference needed to move a replica of this weight, so that the source still has at least
+/// as much load as the target afterwards. A smaller source is treated as being as large as the target, or a tiny disk
+/// could never lose its last replica.
 fn least_difference(cluster: &Cluster, weight: f64, giver: StoreId, taker: StoreId) -> f64 {
     let (giver, taker) = (cluster.view.share(giver), cluster.view.share(taker));
     weight / taker + weight / giver.max(taker)

@@ -1,5 +1,6 @@
-//! A store above `low-space-ratio` sheds replicas, whoever has filled its disk. A replica only goes where the disk then
-//! stays below `high-space-ratio`, so nothing moves among stores that are all short of space.
+//! Moves replicas off stores whose disk usage exceeds `low-space-ratio`, regardless of what filled the disk. A replica
+//! moves only to a store that stays below `high-space-ratio` afterwards, so nothing moves if all stores are short of
+//! space.
 
 use std::cmp::Reverse;
 
@@ -13,7 +14,7 @@ use crate::{
     types::{ShardId, StoreId},
 };
 
-/// The next replica to leave a full store. Stores that refuse writes come first.
+/// Returns the next replica move off a full store. Stores that already reject writes come first.
 pub fn schedule(cluster: &Cluster, search: &mut Search) -> Option<(ShardId, OperatorDraft)> {
     let mut givers: Vec<_> = cluster.usable().filter(|store| cluster.must_shed(*store)).collect();
     if givers.is_empty() {
@@ -30,8 +31,8 @@ pub fn schedule(cluster: &Cluster, search: &mut Search) -> Option<(ShardId, Oper
     search.find(givers, |giver| shed(cluster, giver, &takers))
 }
 
-/// The move of the largest replica that has a taker, so that few moves are needed. A shard with a silent voter moves
-/// too: beside a full store it has no majority that takes writes.
+/// Returns a move for the largest replica on `giver` that has a target, so that few moves are needed. Shards with an
+/// unresponsive voter move too, because with another voter on a full store they have no quorum that accepts writes.
 fn shed(cluster: &Cluster, giver: StoreId, takers: &Takers) -> Option<(ShardId, OperatorDraft)> {
     let mut shards: Vec<_> = cluster.view.held_by(giver).collect();
     shards.sort_by_key(|heartbeat| Reverse(heartbeat.size));

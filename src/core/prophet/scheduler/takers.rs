@@ -1,4 +1,5 @@
-//! The stores that may take a replica. A shard looks at few of them, however many there are.
+//! Candidate target stores for replica moves, indexed so that each shard examines only a few of them even in a large
+//! cluster.
 
 use std::collections::BTreeSet;
 
@@ -9,24 +10,25 @@ use crate::{
     wire::ShardHeartbeat,
 };
 
-/// A store that takes replicas.
+/// A store that can accept replicas.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Taker {
     pub store: StoreId,
     pub load: f64,
-    /// Its place among all takers, the one with the lowest load first.
+    /// The store's position among all candidates, in ascending order of load.
     pub rank: usize,
 }
 
-/// Stores that take replicas, by load.
+/// The stores that can accept replicas, in ascending order of load.
 pub(super) struct Takers {
-    /// The list at `n` has one store of each capacity and place by the first `n + 1` location labels: the one with the
-    /// lowest load. A store that may lack the space for a shard stands for no other. The last list has all stores.
+    /// Candidate lists by label depth. List `n` has the least loaded store for each combination of capacity and values
+    /// of the first `n + 1` location labels. A store that may lack space for a shard is listed, but does not displace
+    /// the next one of its group. The last list has all stores.
     lists: Vec<Vec<Taker>>,
 }
 
 impl Takers {
-    /// From the stores with their loads, ascending.
+    /// Builds the candidate lists from (store, load) pairs in ascending order of load.
     pub fn new(cluster: &Cluster, stores: impl Iterator<Item = (StoreId, f64)>) -> Takers {
         let all: Vec<_> = stores.enumerate().map(|(rank, (store, load))| Taker { store, load, rank }).collect();
         let one_of_each = |labels: usize| {
@@ -47,13 +49,14 @@ impl Takers {
         Takers { lists }
     }
 
-    /// The stores to look at for the shard's replica on `giver`. It shares its first labels with another replica, and may
-    /// go where it shares no more. Stores of one place by the next label are all too near or all far enough.
+    /// Returns the candidates for moving the shard's replica off `giver`. That replica shares a prefix of its location
+    /// labels with another replica, and the target must not share a longer one. Stores that agree on one more label are
+    /// either all too near or all far enough, so one of each group suffices.
     pub fn of(&self, cluster: &Cluster, heartbeat: &ShardHeartbeat, giver: StoreId) -> &[Taker] {
         &self.lists[cluster.location_labels().len() - cluster.isolation(giver, others(heartbeat, giver))]
     }
 
-    /// The lowest load.
+    /// Returns the lowest load of any candidate, or `None` if there are no candidates.
     pub fn least(&self) -> Option<f64> {
         self.lists.last()?.first().map(|taker| taker.load)
     }
