@@ -1,4 +1,4 @@
-//! The diagnosis that follows from a roll call: the health of the cluster, and which nodes may stop.
+//! Derives a diagnosis from a health poll: the health of the cluster, and which nodes can be stopped safely.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,26 +15,26 @@ use crate::{
     wire::{DiskReport, Health, HotKey, Leaderless, LongLock, Note, Problem, ProblemCode, Severity, StoreInfo},
 };
 
-/// Of a longer key only the ends are shown.
+/// Keys longer than this many bytes are abbreviated to their start and end in messages.
 const KEY_BYTES_SHOWN: usize = 72;
 
-/// The result of a [`RollCall`].
+/// The diagnosis of a cluster, derived from a [`RollCall`].
 pub struct Diagnosis {
     pub(super) call: RollCall,
     pub(super) shards: BTreeMap<ShardId, Seen>,
     long_locks: Vec<LongLock>,
-    /// The keys that get most requests of a busy shard, the hottest first.
+    /// Keys that receive most of the requests to a busy shard, hottest first.
     pub hot_keys: Vec<HotKey>,
-    /// The end of the last backup in seconds since 1970, if Prophet has named one.
+    /// When the last backup completed, in Unix seconds, if Prophet reported one.
     pub last_backup: Option<u64>,
-    /// Likewise for the last point of a continuous backup.
+    /// The latest restore point of a continuous backup, in Unix seconds, if Prophet reported one.
     pub last_point: Option<u64>,
-    /// The rows that each store has kept of former replicas.
+    /// The orphaned ranges that each store has kept from former replicas.
     pub remnants: Vec<(StoreInfo, Vec<Leaderless>)>,
 }
 
 impl RollCall {
-    /// The diagnosis.
+    /// Evaluates the responses and returns the diagnosis.
     pub fn diagnose(self) -> Diagnosis {
         Diagnosis {
             shards: self.shards(),
@@ -49,8 +49,8 @@ impl RollCall {
 }
 
 impl Diagnosis {
-    /// The stores that are worth a second question: a shard may have been in the midst of a hand-over, a split or a
-    /// merge.
+    /// Returns the stores to poll again, if some shard's problem may be transient. The shard may have been in the
+    /// middle of a leader transfer, a split or a merge.
     pub fn to_ask_again(&self) -> Vec<StoreInfo> {
         let has_checkup = |store: &StoreId| self.call.checkup(*store).is_some();
         let may_pass = |seen: &Seen| !seen.has_leader || seen.missing.iter().any(has_checkup);
@@ -58,14 +58,14 @@ impl Diagnosis {
         if self.shards.values().any(may_pass) { stores.cloned().collect() } else { Vec::new() }
     }
 
-    /// Takes later answers. Keys have trouble only if they had some at each look. A split or a merge may have moved
-    /// them to another shard since.
+    /// Merges in the responses of a later poll. A key range counts as unhealthy only if it was unhealthy in every poll.
+    /// Ranges are compared rather than shard ids, because a split or a merge may have moved the keys in between.
     pub fn look_again(&mut self, answers: impl IntoIterator<Item = (StoreInfo, Answer)>) {
         self.call.stores.extend(answers.into_iter().map(|(info, answer)| (info.id, (info, answer))));
         let is_sound = |seen: &Seen| seen.has_leader && seen.missing.is_empty();
         let troubled = self.shards.values().filter(|seen| !is_sound(seen)).map(|seen| seen.shard.range.clone());
         let sound = KeyRange::all().without(troubled.collect());
-        // The sound ranges ascend, and there may be as many as shards.
+        // Use binary search: the healthy ranges are sorted, and there may be as many as there are shards.
         let was_sound = |range: &KeyRange| {
             let before = sound.partition_point(|sound| sound.start <= range.start);
             sound[..before].last().is_some_and(|sound| sound.covers(range))
@@ -78,15 +78,16 @@ impl Diagnosis {
         self.shards.extend(shards.into_iter().filter(|(_, later)| !was_sound(&later.shard.range)));
     }
 
-    /// Notes the locks that transactions have kept for too long.
+    /// Records the locks that transactions have held for too long.
     pub fn add_long_locks(&mut self, locks: Vec<LongLock>) {
         self.long_locks = locks;
     }
 
-    /// The health of the cluster.
+    /// Returns the cluster's health summary and its problems.
     pub fn health(&self) -> Health {
         let mut health = self.observed().health_with(self.call.findings(&self.shards));
-        // A waiting node talks to no other, so all else that it sees is a symptom, with a misleading remedy.
+        // A node that is waiting for a restore talks to no other node. All other problems are symptoms of that, and
+        // their advice would mislead.
         if let Some(why) = self.call.nodes().iter().find_map(|node| node.note(Note::RestoreWaits)) {
             health.problems = vec![Problem {
                 code: ProblemCode::RestoreWaits,
@@ -134,7 +135,8 @@ impl Diagnosis {
         })
     }
 
-    /// Most remnants go within seconds, so only those are named whose keys no shard serves.
+    /// Reports the orphaned ranges whose keys no shard serves. Other orphaned ranges are omitted, since most are
+    /// deleted within seconds.
     fn problems_of_remnants(&self) -> Vec<Problem> {
         let unserved = self.unserved_shards();
         let served = self.shards.values().filter(|seen| !unserved.contains(&seen.shard.id));
@@ -163,23 +165,23 @@ impl Diagnosis {
         problems
     }
 
-    /// The stores that have not answered.
+    /// Returns the stores that did not respond.
     pub fn silent_stores(&self) -> impl Iterator<Item = StoreId> {
         self.call.stores.keys().copied().filter(|store| !self.call.answers(*store))
     }
 
-    /// The shards that have no leader, or no majority.
+    /// Returns the shards that have no leader or no quorum.
     pub fn unserved_shards(&self) -> BTreeSet<ShardId> {
         self.shards.values().filter(|seen| seen.why_unserved().is_some()).map(|seen| seen.shard.id).collect()
     }
 
-    /// The reason why `shard` cannot serve, if it cannot.
+    /// Returns the reason why `shard` is unavailable, or `None` if it is available or unknown.
     pub fn why_unserved(&self, shard: ShardId) -> Option<Unserved> {
         self.shards.get(&shard)?.why_unserved()
     }
 
-    /// Corrects the leader of a route that Prophet has named, or that a node remembers without it. Neither hears of the
-    /// end of a leadership, but only of the next one.
+    /// Corrects the leader in a route from Prophet or from a node's cache, using the poll's results. Both sources can
+    /// be stale, because they learn only of a new leader, not that the old one has stepped down.
     pub fn correct_leader(&self, route: &mut ShardRoute) {
         let Some(seen) = self.shards.get(&route.shard.id) else { return };
         let is_stale =
@@ -191,40 +193,41 @@ impl Diagnosis {
         }
     }
 
-    /// The name and the HTTP address of each node that has answered, except the one with the store `own`.
+    /// Returns the name and console HTTP address of each responding node, except the node with the store `own`.
     pub fn other_consoles(&self, own: StoreId) -> Vec<(&str, &str)> {
         let others =
             self.call.nodes().into_iter().filter(|node| node.store.as_ref().is_none_or(|store| store.id != own));
         others.filter_map(|node| Some((node.name.as_str(), node.note(Note::Console)?))).collect()
     }
 
-    /// The reports on the disks.
+    /// Returns the disk reports of the stores.
     pub fn disks(&self) -> impl Iterator<Item = &DiskReport> {
         self.call.disks.values()
     }
 
-    /// The stores that count as in service, and have sent no such report.
+    /// Returns the stores that responded to the poll but sent no disk report.
     pub fn stores_without_disk_report(&self) -> impl Iterator<Item = StoreId> {
         let is_unknown = |store: &StoreId| self.call.answers(*store) && !self.call.disks.contains_key(store);
         self.call.stores.keys().copied().filter(is_unknown)
     }
 
-    /// Fails with the cause unless Prophet's leader has answered. Without it the diagnosis may lack shards.
+    /// Returns an error with the cause if Prophet's leader did not respond. The diagnosis may then be missing shards.
     pub fn has_prophet(&self) -> Result<(), String> {
         self.call.prophet_cause.as_ref().map_or(Ok(()), |why| Err(format!("Prophet does not answer: {why}")))
     }
 
-    /// Whether `ctl recover` has ever let a shard go on without its majority.
+    /// Whether `ctl recover` has ever recreated a shard that had lost its quorum.
     pub fn was_recovered(&self) -> bool {
         self.shards.values().any(|seen| seen.shard.epoch.follows_loss())
     }
 
-    /// The bytes of keys and values in each shard whose leader has answered.
+    /// Returns the size in bytes of the keys and values of each shard whose leader responded.
     pub fn sizes(&self) -> impl Iterator<Item = (ShardId, u64)> {
         self.shards.iter().filter_map(|(shard, seen)| Some((*shard, seen.size?)))
     }
 
-    /// The reasons why the node with this name, or with this store, must not stop now. `None` if there is no such node.
+    /// Returns the reasons why `node`, given by name or store id, must not be stopped now. The list is empty if
+    /// stopping is safe. Returns `None` if there is no such node.
     pub fn obstacles(&self, node: &str) -> Option<Vec<String>> {
         let number = node.strip_prefix("store-").unwrap_or(node).parse().ok().map(StoreId);
         let stores = || self.call.stores.values().map(|(info, _)| info);
@@ -249,14 +252,14 @@ impl Diagnosis {
         }
         let others = self.call.members.iter();
         let others = others.filter(|(member, answer, _)| member.name != name && *answer == MemberAnswer::TakesPart);
-        // Followers of Prophet send each other nothing, but their stores do.
+        // Prophet's followers send each other no messages, so use the connectivity between their stores instead.
         let others =
             others.filter_map(|(member, ..)| stores().find(|info| info.node == member.node)).map(|info| info.id);
         let (left, all) = (self.call.most_connected(&others.collect::<Vec<_>>(), false), self.call.members.len());
         if is_member && 2 * left <= all {
             obstacles.push(format!("without {name}, Prophet has {left} of its {all} members, and needs most of them"));
         }
-        // Such a node still answers, so all counts above have it.
+        // A node that is shutting down still responds, so the counts above treat it as available. Report it separately.
         let leaving = self.call.nodes().into_iter().filter(|other| other.note(Note::ShuttingDown).is_some());
         obstacles
             .extend(leaving.filter(|other| other.name != name).map(|other| format!("{} is shutting down", other.name)));
@@ -284,7 +287,7 @@ impl Diagnosis {
             (*id, store)
         });
         let members = self.call.members.iter().map(|(member, answer, silence)| {
-            // A node with an empty folder answers at the address of the member that it was.
+            // A node with an empty data directory responds at its former member's address, but is not that member.
             let is_successor = |(_, answer): &(_, Answer)| {
                 matches!(answer, Answer::Checkup(node) if node.name == member.name && node.node != member.node)
             };
@@ -298,7 +301,7 @@ impl Diagnosis {
 }
 
 fn notice_of_hot_key(HotKey { key, shard, per_second }: &HotKey) -> Problem {
-    // Escapes keep a key from steering a terminal.
+    // Escape the key, so that it cannot inject control sequences into a terminal.
     let name = match str::from_utf8(key) {
         Ok(text) if text.len() <= KEY_BYTES_SHOWN => format!("{text:?}"),
         _ => format!("\"{}\"", brief(key)),

@@ -1,4 +1,4 @@
-//! The troubles of disks: damaged values and files, and stores that are too full to follow their leaders.
+//! Disk problems: corrupt values and files, and stores that are too full to replicate.
 
 use std::collections::BTreeSet;
 
@@ -19,8 +19,8 @@ fn quoted<'a>(keys: impl IntoIterator<Item = &'a [u8]>) -> String {
 }
 
 impl RollCall {
-    /// Whether the disk of `store` lets its replica of `shard` take and apply entries. Its leader cannot tell while no
-    /// client writes.
+    /// Whether the disk of `store` allows its replica of `shard` to append and apply entries. The shard's leader cannot
+    /// detect this while there are no writes.
     pub(super) fn can_follow(&self, store: StoreId, shard: ShardId) -> bool {
         let is_stalled = |disk: &DiskReport| disk.stalls.iter().any(|(stalled, _)| *stalled == shard);
         self.disks.get(&store).is_none_or(|disk| !disk.drops_entries && !is_stalled(disk))
@@ -32,14 +32,15 @@ impl RollCall {
         self.lost().into_iter().chain(of_stores.flatten()).collect()
     }
 
-    /// The values that no replica can read, and the shards that have stopped at one.
+    /// Reports the values that are corrupt on all replicas, and the shards that have stalled on such a value.
     fn lost(&self) -> Vec<Problem> {
         let keys = self.disks.values().flat_map(|disk| &disk.keys);
         let lost: BTreeSet<&[u8]> = keys.filter(|(_, fate)| *fate >= Fate::Lost).map(|(key, _)| &key[..]).collect();
         let stalls = self.disks.values().flat_map(|disk| &disk.stalls);
         let stopped: BTreeSet<_> = stalls.filter(|(_, key)| lost.contains(&key[..])).collect();
         let mut problems = Vec::new();
-        // Repairs search the flushed values of such files, but not their journal.
+        // Repairs search the flushed values in quarantined files, but not their WAL, so a manual search may still find
+        // the values.
         let first = if self.disks.values().any(|disk| disk.has_files_aside) {
             "; first look for them in the files that were set aside, with `matrixkv inspect --rows`"
         } else {
@@ -71,7 +72,7 @@ impl RollCall {
     }
 }
 
-/// Values that another replica may have.
+/// Reports a store's corrupt values that another replica may still be able to repair.
 fn values(name: &str, disk: &DiskReport) -> Option<Problem> {
     let sought: Vec<_> = disk.keys.iter().filter(|(_, fate)| *fate < Fate::Lost).map(|(key, _)| &key[..]).collect();
     (!sought.is_empty()).then(|| {
@@ -103,7 +104,7 @@ fn starved(name: &str, disk: &DiskReport) -> Option<Problem> {
     })
 }
 
-/// Damage that is repaired. More of it shows a failing disk.
+/// Reports past corruption: repaired values and quarantined files. Recurring corruption indicates a failing disk.
 fn past(name: &str, disk: &DiskReport) -> Option<Problem> {
     if let (true, Some(why), None) = (disk.has_files_aside, &disk.obstacle, &disk.damaged_file) {
         let what = format!("{name} keeps files that it has set aside, since {why}");

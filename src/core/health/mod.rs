@@ -1,8 +1,9 @@
-//! Diagnoses a cluster for administrators: what is wrong, the most urgent first, since when, what is being done about
-//! it, and what they must do.
+//! Diagnoses a cluster for administrators. Lists the problems, most urgent first, each with its duration, what the
+//! cluster is doing about it, and what the administrator must do.
 //!
-//! The node that is asked calls all others ([`RollCall`]), since heartbeats are too old to say that a node may stop.
-//! `ctl status`, `ctl settled`, the list of shards, the console and the metrics all show that diagnosis.
+//! The node that receives the request polls all other nodes ([`RollCall`]), because heartbeats are too stale to decide
+//! whether a node can be stopped safely. `ctl status`, `ctl settled`, the shard list, the console and the metrics all
+//! show this diagnosis.
 
 mod diagnosis;
 mod disks;
@@ -31,88 +32,88 @@ pub use self::{
     shards::Unserved,
 };
 
-/// A list names at most this many nodes.
+/// Maximum number of names that a message lists before it summarises the rest.
 const NAMES_MAX: usize = 5;
 
-/// A group with fewer voters cannot lose one.
+/// Minimum number of voters that a raft group needs to tolerate the loss of one.
 pub const REDUNDANT: usize = 3;
 
-/// The remedy for nodes that have each founded a cluster.
+/// Advice shown when several nodes have each founded their own cluster.
 pub const JOIN_CLUSTERS: &str = "clusters never merge. Choose the one that stays, and `matrixkv ctl backup` each other \
     one. Then stop its nodes, move their data folders away and start them again, so that they join. `matrixkv ctl \
     restore` brings their keys over, see docs/reference/configuration.md";
 
-/// The remedy for nodes that ignore each other.
+/// Advice shown when nodes ignore each other's messages.
 pub const COMPARE_FOLDERS: &str =
     "if it lasts, stop the node that runs on a copy or was given up, and keep its folder; see docs/reference/copies.md";
 
-/// The state of a repair without a leader of Prophet that could begin it.
+/// The repair status shown while Prophet has no leader that could start repairs.
 const UNREPAIRED: &str = "nothing is repaired until Prophet has a leader that knows the cluster";
 
-/// Whether a node answers.
+/// Whether a node is responding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Contact {
-    /// It does.
+    /// The node responds.
     Answers,
-    /// It does not, and for how long, if that is known.
+    /// The node does not respond. Holds the time since its last response, if known.
     Silent(Option<Duration>),
 }
 
-/// A store that was not removed.
+/// The observed state of a store that has not been removed.
 pub struct ObservedStore {
-    /// Its last report, with the decision about it.
+    /// The store's last report, with the state that Prophet has assigned to it.
     pub info: StoreInfo,
-    /// Whether it answers.
+    /// Whether the store is responding.
     pub contact: Contact,
-    /// Replicas that belong there.
+    /// The number of replicas assigned to the store.
     pub replicas: u64,
-    /// Replicas that are quarantined there.
+    /// The number of quarantined replicas on the store.
     pub quarantined: usize,
 }
 
-/// Prophet's leader.
+/// The observed status of Prophet's leader.
 #[derive(Clone)]
 pub enum Leader {
-    /// It repairs shards.
+    /// The leader is active and repairs shards.
     Acts {
-        /// Repairs under way.
+        /// The number of repairs in progress.
         repairs: u64,
         /// The first shard that cannot be repaired now, with the reason.
         blocked: Option<(ShardId, String)>,
     },
-    /// It is new, and waits for heartbeats.
+    /// The leader is newly elected, and is waiting for heartbeats.
     Waits,
-    /// No leader answers.
+    /// No leader responds. Holds the time since the last response, if known.
     Silent(Option<Duration>),
 }
 
-/// A cluster as one of its nodes sees it.
+/// The state of a cluster as observed by one of its nodes.
 pub struct Observed {
-    /// Prophet's leader.
+    /// The status of Prophet's leader.
     pub leader: Leader,
-    /// The stores.
+    /// All stores that have not been removed.
     pub stores: BTreeMap<StoreId, ObservedStore>,
-    /// The voters of Prophet's group by name.
+    /// The name of each voter in Prophet's group, and whether it is responding.
     pub members: Vec<(String, Contact)>,
-    /// The shards.
+    /// The number of shards with each kind of problem.
     pub shards: ShardCounts,
-    /// `max-container-down-time`: after this silence the replicas of a store are replaced.
+    /// How long a store may be unresponsive before its replicas are replaced (`max-container-down-time`).
     pub down_time: Duration,
 }
 
-/// The further findings of a [`RollCall`].
+/// Additional findings of a [`RollCall`] that refine the basic diagnosis.
 #[derive(Default)]
 struct Findings {
-    /// The reason why a store does not answer.
+    /// The connection error for each store that does not respond.
     causes: BTreeMap<StoreId, String>,
-    /// The stores at whose address a node answers that has a new data folder, and is no store yet.
+    /// Stores whose node responds with a new data directory that has not registered as a store yet.
     new_folders: BTreeSet<StoreId>,
-    /// The reason why Prophet does not answer.
+    /// The reason why Prophet does not respond.
     prophet_cause: Option<String>,
     problems: Vec<Problem>,
 }
 
-/// Shards with the same trouble.
+/// A summary of the shards that have the same kind of problem.
 #[derive(Default)]
 struct Troubled {
     count: usize,
@@ -121,32 +122,33 @@ struct Troubled {
     missing: BTreeSet<StoreId>,
 }
 
-/// The shards, counted by what they lack.
+/// Counts of shards by kind of problem.
 #[derive(Default)]
 pub struct ShardCounts {
-    /// Replicas that each shard should have; zero if that is not known.
+    /// The desired number of replicas per shard, or zero if unknown.
     wanted: usize,
     all: usize,
-    /// Too few replicas are in service.
+    /// Shards without a quorum of running voters.
     unavailable: Troubled,
     leaderless: Troubled,
-    /// Fewer replicas than wanted are in service.
+    /// Available shards that have fewer healthy replicas than desired, or cannot tolerate another failure.
     short: Troubled,
 }
 
 impl ShardCounts {
-    /// No shard yet. Each should have `wanted` replicas.
+    /// Creates empty counts for a cluster whose shards should each have `wanted` replicas.
     pub fn new(wanted: usize) -> ShardCounts {
         ShardCounts { wanted, ..ShardCounts::default() }
     }
 
-    /// Counts a shard; `serves` tells whether a replica is in service.
+    /// Counts one shard. `serves` returns whether a replica is healthy.
     pub fn add(&mut self, shard: &Shard, has_leader: bool, serves: impl Fn(&Peer) -> bool) {
         self.add_with_laggards(shard, has_leader, serves, |_| true);
     }
 
-    /// As [`Self::add`]. A replica that `runs` keeps its shard available, but it is in service only if it is also known
-    /// that it `follows` its leader.
+    /// Counts one shard, distinguishing lagging replicas from failed ones. A replica for which `runs` is true counts
+    /// towards the quorum, but is healthy only if `follows` is also true, meaning that it is known to follow its
+    /// leader.
     pub fn add_with_laggards(
         &mut self,
         shard: &Shard,
@@ -160,7 +162,7 @@ impl ShardCounts {
         let missing = shard.voters().filter(|peer| !(runs(peer) && (is_unavailable || follows(peer))));
         let missing: Vec<StoreId> = missing.map(|peer| peer.store).collect();
         let serving = voters - missing.len();
-        // Three of four voters are as many as wanted, and can spare none.
+        // A shard can have enough healthy voters and still not tolerate a failure, such as with three out of four.
         let is_fragile = self.wanted >= REDUNDANT && 2 * serving <= voters + 2;
         let troubled = if is_unavailable {
             &mut self.unavailable
@@ -178,7 +180,7 @@ impl ShardCounts {
 }
 
 impl Observed {
-    /// The diagnosis.
+    /// Returns the cluster's health summary and its problems, most urgent first.
     pub fn health(&self) -> Health {
         self.health_with(Findings::default())
     }
@@ -208,18 +210,18 @@ impl Observed {
         }
     }
 
-    /// Stores in use that answer.
+    /// Returns the stores that are Up and responding.
     fn usable(&self) -> impl Iterator<Item = &ObservedStore> {
         self.stores.values().filter(|store| store.contact == Contact::Answers && store.info.state == StoreState::Up)
     }
 
-    /// The store that runs in place of a silent one: its node has another data folder.
+    /// Returns the store that has replaced the unresponsive `store`, if its node now runs with another data directory.
     fn successor(&self, store: StoreId) -> Option<&ObservedStore> {
         let old = self.stores.get(&store).filter(|old| old.contact != Contact::Answers)?;
         self.usable().find(|new| new.info.seat() == old.info.seat())
     }
 
-    /// The row of the manual's table for a cluster whose silent nodes have lost their disks.
+    /// Returns the section of the manual to follow if the unresponsive nodes have lost their disks.
     fn procedure(&self) -> &'static str {
         let is_silent = |(_, contact): &(String, Contact)| *contact != Contact::Answers;
         if matches!(self.leader, Leader::Silent(_)) && !self.members.is_empty() && self.members.iter().all(is_silent) {
@@ -237,9 +239,10 @@ impl Observed {
             self.shards.all,
             self.names(missing)
         );
-        // Without Prophet a node may not have heard of a store that is new.
+        // An unknown store was declared lost only if Prophet responds. Otherwise it may be a new store that this node
+        // does not know yet.
         let is_given_up = |store| !matches!(self.leader, Leader::Silent(_)) && !self.stores.contains_key(store);
-        // Without Prophet a node with a new folder cannot become a store.
+        // Check `new_folders` too, because a node with a new data directory cannot register as a store without Prophet.
         let has_new_folder = |store: &StoreId| self.successor(*store).is_some() || new_folders.contains(store);
         let procedure = self.procedure();
         let recover;
@@ -251,7 +254,7 @@ impl Observed {
             )
         } else if missing.iter().all(has_new_folder) {
             let numbers = missing.iter().map(|store| store.0.to_string()).collect::<Vec<_>>().join(" ");
-            // Without Prophet this node may know an old set of replicas, and the newer ones may be on any store.
+            // Without Prophet, this node's view of the replicas may be stale, and newer replicas may be on any store.
             let is_stale = matches!(self.leader, Leader::Silent(_));
             let others =
                 self.stores.iter().filter(|(id, store)| store.contact != Contact::Answers && !missing.contains(id));
@@ -280,7 +283,7 @@ impl Observed {
             code: ProblemCode::ShardsUnavailable,
             severity: Severity::Outage,
             what,
-            // The last store that went took the majority along.
+            // The quorum was lost when the last of these stores failed, so use the shortest downtime.
             since_ms: self.silences(missing).min(),
             under_way: under_way.into(),
             remedy: remedy.into(),
@@ -406,7 +409,7 @@ impl Observed {
             }
             _ => (Severity::Risk, format!("its replicas ({replicas}) are replaced after {:.0?}", self.down_time)),
         };
-        // A drain cannot end while one of the store's shards lacks its majority.
+        // Do not suggest a drain while one of the store's shards has no quorum, since it could never finish.
         let farewell = if self.shards.unavailable.missing.contains(&store.info.id) {
             format!("follow {}", self.procedure())
         } else {
@@ -422,21 +425,22 @@ impl Observed {
         })
     }
 
-    /// The steps that are left to take a dead store out of the cluster.
+    /// Returns the remaining steps for removing a dead store from the cluster, as text for the administrator.
     fn retirement(&self, store: &ObservedStore) -> String {
         let id = store.info.id.0;
         let remove = format!("`matrixkv ctl remove-store {id}`");
         if store.replicas == 0 {
             return remove;
         }
-        // A drain waits for the replacement of its replicas, which needs a store that has none of that shard.
+        // A drain waits until the store's replicas are replaced, which requires a store without a replica of the same
+        // shard.
         let add = if self.usable().count() < self.shards.wanted { "add a node as in docs/operations.md, " } else { "" };
         format!("{add}`matrixkv ctl drain {id}`, and then {remove}")
     }
 
     fn member(&self, name: &str, contact: Contact) -> Option<Problem> {
         let Contact::Silent(silence) = contact else { return None };
-        // The problem of a silent leader names the silent members.
+        // If Prophet has no leader, that problem already lists the unresponsive members.
         if matches!(self.leader, Leader::Silent(_)) {
             return None;
         }
@@ -540,7 +544,7 @@ fn millis(duration: Duration) -> u64 {
     duration.as_millis() as u64
 }
 
-/// "a, b and c"; of many, the first ones and the number of the others.
+/// Formats names as "a, b and c". A long list is cut off with a count of the remaining names.
 fn list<T: AsRef<str>>(names: &[T]) -> String {
     let shown: Vec<&str> = names.iter().take(NAMES_MAX).map(AsRef::as_ref).collect();
     match (shown.split_last(), names.len() - shown.len()) {
@@ -558,7 +562,8 @@ mod tests {
 
     const SILENT: fn(u64) -> Contact = |seconds| Contact::Silent(Some(Duration::from_secs(seconds)));
 
-    /// Four stores; node0 to node2 are members of Prophet and have the replicas of two shards.
+    /// Builds a cluster of four stores, in which node0 to node2 are Prophet members and host the replicas of two
+    /// shards.
     fn observed(contacts: [Contact; 4], leader: Leader) -> Observed {
         let stores: BTreeMap<_, _> =
             (0..4).map(|node| (StoreId(node + 1), store(node, contacts[node as usize]))).collect();

@@ -1,4 +1,4 @@
-//! The troubles that only the nodes themselves know: connections, Prophet's members, certificates.
+//! Problems that only the nodes themselves can report: connectivity, Prophet membership and certificates.
 
 use std::{
     cell::LazyCell,
@@ -14,7 +14,7 @@ use crate::{
     wire::{Checkup, Note, Problem, ProblemCode, Severity, StoreState},
 };
 
-/// A certificate is named so long before it expires.
+/// How long before its expiry a certificate is reported.
 const CERTIFICATE_WARNING: Duration = Duration::from_secs(14 * 86_400);
 
 const CHECK_NETWORK: &str = "check its advertised addresses, its certificate and the network between these nodes";
@@ -43,7 +43,8 @@ impl RollCall {
         Findings { causes: causes.collect(), new_folders, prophet_cause: self.prophet_cause.clone(), problems }
     }
 
-    /// Each node that has answered, once: an old store has the address of its successor.
+    /// Returns the health report of each responding node once. Duplicates arise because a replaced store has the same
+    /// address as its successor.
     pub(super) fn nodes(&self) -> Vec<&Checkup> {
         let checkups = self.stores.values().filter_map(|(_, answer)| match answer {
             Answer::Checkup(checkup) => Some((checkup.node, &**checkup)),
@@ -52,7 +53,7 @@ impl RollCall {
         checkups.collect::<BTreeMap<_, _>>().into_values().collect()
     }
 
-    /// Addresses of nodes that run, and that others cannot reach.
+    /// Reports the addresses of running nodes that other nodes cannot reach.
     fn unreached(&self, nodes: &[&Checkup]) -> Vec<Problem> {
         let mut callers: BTreeMap<&str, (BTreeSet<&str>, &str)> = BTreeMap::new();
         for (node, (address, why)) in
@@ -65,7 +66,8 @@ impl RollCall {
         let members = self.members.iter().filter(|(_, answer, _)| *answer != MemberAnswer::Missing);
         let members =
             members.flat_map(|(info, ..)| [(&info.name, &info.peer_address), (&info.name, &info.rpc_address)]);
-        // The others learn of a node's new data folder with their next heartbeat, and refuse it until then.
+        // Skip nodes with a new data directory: other nodes reject them until their own next heartbeat tells them of
+        // the change.
         let is_renewed = |name: &String| self.stores.values().filter(|(info, _)| info.name == *name).count() > 1;
         let unreached = stores.chain(members).filter(|(name, _)| !is_renewed(name)).filter_map(|(name, address)| {
             let (callers, why) = callers.get(address.as_str())?;
@@ -80,10 +82,11 @@ impl RollCall {
         unreached.collect()
     }
 
-    /// Stores that run and share a shard, and do not hear each other. They cannot elect a leader without a third one.
+    /// Reports running stores that share a shard but receive no messages from each other. Two such stores cannot elect
+    /// a leader without a third.
     fn unheard(&self, shards: &BTreeMap<ShardId, Seen>) -> impl Iterator<Item = Problem> {
-        // `shards` has each shard as of the first look that found it sound. Replicas may have moved between the looks,
-        // from one shard that needs the link to another one.
+        // Check the latest poll too. `shards` has each shard as of the first poll that found it healthy, and replicas
+        // may have moved since, so that a different shard needs the link.
         let latest = LazyCell::new(|| self.shards());
         let unheard = self.checkups().filter_map(move |checkup| {
             let shares = |other| {
@@ -103,7 +106,8 @@ impl RollCall {
         self.stores[&store].0.full_name()
     }
 
-    /// Nodes that run, and that Prophet's majority cannot count on.
+    /// Reports running Prophet nodes that do not contribute to its quorum: voters out of contact with the leader, and
+    /// nodes that are still joining.
     fn members_apart(&self, nodes: &[&Checkup]) -> Vec<Problem> {
         if matches!(self.leader, Leader::Silent(_)) {
             return Vec::new();
@@ -130,7 +134,7 @@ impl RollCall {
         apart.chain(joining).collect()
     }
 
-    /// The loss of one node would stop something, and an administrator has chosen that.
+    /// Reports a single point of failure that results from the administrator's configuration.
     fn single_points(&self) -> Option<Problem> {
         let (replicas, members) = (self.settings.as_ref()?.max_replicas, self.members.len());
         let (what, remedy) = if replicas < REDUNDANT {
@@ -145,7 +149,7 @@ impl RollCall {
         Some(problem(ProblemCode::SinglePoint, Severity::Notice, what, &remedy))
     }
 
-    /// Names a node that can become a member of Prophet, with the list of peers that makes it one.
+    /// Returns advice on adding a Prophet member: a suitable node, and the peer list to restart it with.
     fn way_to_another_member(&self) -> String {
         let host = |address: &str| address.rsplit_once(':').map_or(address, |(host, _)| host).to_owned();
         let mut peers: Vec<_> = self.members.iter().map(|(member, ..)| host(&member.peer_address)).collect();
@@ -180,7 +184,7 @@ fn certificate(Checkup { name, certificate_left, .. }: &Checkup) -> Option<Probl
     ))
 }
 
-/// The remarks of nodes on themselves. Nodes with the same one share a problem.
+/// Converts the notes that nodes report about themselves into problems. Nodes with an identical note share one problem.
 fn noted(nodes: &[&Checkup]) -> Vec<Problem> {
     let mut problems = Vec::new();
     for note in

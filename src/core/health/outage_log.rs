@@ -1,11 +1,11 @@
-//! The beginning and the end of an outage, in words for the timeline.
+//! Produces the timeline events for the start and the end of an outage.
 
 use std::{collections::BTreeSet, time::Duration};
 
 use super::list;
 use crate::types::{Instant, ShardId};
 
-/// Follows a series of diagnoses. An outage lasts as long as each of them has some shard that is not served.
+/// Tracks outages across successive diagnoses. An outage lasts as long as every diagnosis finds an unavailable shard.
 #[derive(Default)]
 pub struct OutageLog {
     open: Option<Outage>,
@@ -13,18 +13,18 @@ pub struct OutageLog {
 
 struct Outage {
     began: Instant,
-    /// All shards that it has affected so far.
+    /// All shards that the outage has affected so far.
     shards: BTreeSet<ShardId>,
 }
 
 impl OutageLog {
-    /// Whether an outage has begun and not ended.
+    /// Whether an outage is in progress.
     pub fn is_open(&self) -> bool {
         self.open.is_some()
     }
 
-    /// Takes the shards that are `unserved` at `now`, after trouble `since` an earlier time. Gives the time and the words
-    /// of an event, which follow the name of a node.
+    /// Records the shards that are `unserved` at `now`, where `since` is when the trouble was first noticed. If an
+    /// outage starts or ends, returns the event's time and text. The text is meant to follow a node's name.
     pub fn judge(&mut self, since: Instant, now: Instant, unserved: BTreeSet<ShardId>) -> Option<(Instant, String)> {
         if unserved.is_empty() {
             let Outage { began, shards } = self.open.take()?;

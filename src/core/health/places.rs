@@ -1,4 +1,4 @@
-//! The places of leaders and replicas: slow nodes, and wishes of an administrator that do not hold.
+//! Problems with the placement of leaders and replicas: slow nodes, and placement settings that cannot be satisfied.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -45,7 +45,7 @@ impl RollCall {
         })
     }
 
-    /// Settings for leaders that name no store. They may be misspelt.
+    /// Reports `avoid-leaders` and `prefer-leaders` settings that match no store, and may therefore be misspelt.
     fn void_wishes(&self, settings: &ClusterSettings) -> Vec<Problem> {
         let is_known = |name: &&String| self.stores.values().any(|(info, _)| info.name == **name);
         let unknown = settings.avoid_leaders.iter().filter(|name| !is_known(name));
@@ -59,7 +59,8 @@ impl RollCall {
             .collect()
     }
 
-    /// Stores that lack the first of the location labels, or shards that would not survive the loss of one such place.
+    /// Reports problems with `label`, the top-level location label: stores that lack it or spell a value differently,
+    /// or shards that would not survive the loss of one such failure domain.
     fn crowded(&self, label: &str, shards: &BTreeMap<ShardId, Seen>) -> Option<Problem> {
         let place = |store: StoreId| {
             let mut labels = self.stores.get(&store)?.0.labels.iter();

@@ -1,5 +1,5 @@
-//! Whether a node that has just started is a full part of its cluster again. Only its own part counts: the trouble of
-//! a dead peer is no reason to keep it out of service.
+//! Decides whether a node that has just started has fully rejoined its cluster. Only problems caused by the node itself
+//! count: a dead peer is no reason to keep the node out of service.
 
 use super::{Diagnosis, Leader, MemberAnswer, shards::Seen};
 use crate::{
@@ -9,7 +9,8 @@ use crate::{
 };
 
 impl Diagnosis {
-    /// The first thing that the cluster lacks because of the node of `store`, which has made this diagnosis.
+    /// Returns the first reason why the node of `store` has not fully rejoined the cluster, or `None` if it has. The
+    /// diagnosis must have been made on that node.
     pub fn lack_because_of(&self, store: StoreId) -> Option<String> {
         let Some((own, _)) = self.call.stores.get(&store).filter(|_| self.call.answers(store)) else {
             return Some("the store of this node does not answer yet".into());
@@ -26,13 +27,14 @@ impl Diagnosis {
         self.lack_of_prophet(own).or_else(|| self.lack_of_links(own))
     }
 
-    /// The other stores that have answered.
+    /// Returns the stores other than `store` that responded.
     pub fn peers_of(&self, store: StoreId) -> Vec<&StoreInfo> {
         self.stores().filter(|info| info.id != store && self.call.answers(info.id)).collect()
     }
 
-    /// Whether the node of `store` is to serve although it has not rejoined, since no node has. Only one does so, and
-    /// only beside a node that is known to be out of service, so a disruption budget lets none go.
+    /// Whether the node of `store` should serve although it has not rejoined, because no other node has either. Only
+    /// one node does so, and only while another is known to be out of service, so a disruption budget still allows no
+    /// eviction.
     pub fn must_stand_in(&self, store: StoreId) -> bool {
         let Some((own, _)) = self.call.stores.get(&store) else { return false };
         let nodes = self.call.nodes();
@@ -51,7 +53,7 @@ impl Diagnosis {
     }
 
     fn lack_of(&self, seen: &Seen, own: &StoreInfo) -> Option<&'static str> {
-        // A container may come back with another address, or another name.
+        // Match by name or by address, since a restarted container may have changed either one.
         let was_here = |info: &StoreInfo| info.name == own.name || info.raft_address == own.raft_address;
         let is_earlier =
             |store| !self.call.answers(store) && self.call.stores.get(&store).is_some_and(|(info, _)| was_here(info));
@@ -62,7 +64,8 @@ impl Diagnosis {
             return Some("still counts on its earlier data folder");
         }
         if !seen.shard.voters().any(|peer| peer.store == own.id) {
-            // The replica of the earlier folder may have gone before its successor votes.
+            // The replica of the node's previous data directory may have been removed before its replacement became a
+            // voter.
             let wanted = self.call.settings.as_ref().map_or(0, |settings| settings.max_replicas);
             return (voters < wanted && own.state == StoreState::Up).then_some("has too few voters, and none here");
         }
@@ -93,7 +96,8 @@ impl Diagnosis {
                 return Some(format!("{} cannot reach this node at {address}: {why}", node.name));
             }
         }
-        // A peer whose heartbeats arrive runs, even if this node cannot reach it. A new leader of Prophet has none yet.
+        // A peer whose heartbeats reach Prophet is running, even if this node cannot reach it. A new Prophet leader has
+        // no heartbeats yet, so reachability decides then.
         let is_dead = |info: &StoreInfo| {
             let is_unreachable = self.call.unreachable.iter().any(|(address, _)| *address == info.client_address);
             let has_successor = self.stores().any(|new| new.seat() == info.seat() && new.id > info.id);
@@ -116,7 +120,7 @@ mod tests {
 
     const OWN: StoreId = StoreId(1);
 
-    /// Three stores that answer, of which the last two have the only shard.
+    /// Builds a poll of three responding stores, of which the last two host the only shard.
     fn call() -> RollCall {
         let answer = |node| {
             let (raft_address, client_address) = (format!("raft{node}"), format!("client{node}"));
@@ -144,7 +148,8 @@ mod tests {
         }
     }
 
-    /// The lack if the last store is unreachable, and `change` describes it.
+    /// Returns why the first node has not rejoined when the last store is unreachable, after applying `change` to that
+    /// store's info.
     fn lack_beside(change: impl Fn(&mut StoreInfo)) -> String {
         let mut call = call();
         call.unreachable.push(("client2".into(), "refused".into()));

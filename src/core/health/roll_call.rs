@@ -1,4 +1,4 @@
-//! The answers of all nodes to one question for their state.
+//! The result of polling all nodes for their health reports.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -9,68 +9,69 @@ use crate::{
     wire::{Checkup, DiskReport, MemberInfo, SlowStore, StoreCheckup, StoreInfo},
 };
 
-/// The answer from the address of a store.
+/// The response received from a store's address during a health poll.
 #[derive(Clone, Debug)]
 pub enum Answer {
-    /// There is none.
+    /// No response arrived.
     Missing,
-    /// A node is there, and gives no checkup, as to a caller that is not registered.
+    /// A node responded but returned no health report, as it does for an unregistered caller.
     Present,
-    /// A node has answered. It may have another store than the one that was meant.
+    /// A node returned a health report. The node may be running a different store than the expected one.
     Checkup(Box<Checkup>),
 }
 
-/// The answer of a member of Prophet.
+/// The status of a Prophet member in a health poll.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemberAnswer {
-    /// It leads, or hears the leader and is heard.
+    /// The member is the leader, or is in two-way contact with the leader.
     TakesPart,
-    /// It runs and does not take part.
+    /// The member is running, but is not in contact with the leader.
     Apart,
-    /// There is none.
+    /// The member did not respond.
     Missing,
 }
 
-/// A cluster, by the answers of its nodes.
+/// The responses of all nodes to one health poll, with the cluster metadata needed to interpret them.
 pub struct RollCall {
-    /// Prophet's leader.
+    /// The status of Prophet's leader.
     pub leader: Leader,
-    /// The reason why Prophet does not answer, if it does not.
+    /// The reason why Prophet did not respond, or `None` if it did.
     pub prophet_cause: Option<String>,
     /// The settings of the cluster, if they are known.
     pub settings: Option<ClusterSettings>,
-    /// The stores that were not removed.
+    /// All stores that have not been removed, each with its response.
     pub stores: BTreeMap<StoreId, (StoreInfo, Answer)>,
-    /// The voters of Prophet's group, each with the silence that its leader has measured.
+    /// The voters of Prophet's group, each with its status and the time since the leader last heard from it.
     pub members: Vec<(MemberInfo, MemberAnswer, Option<Duration>)>,
-    /// The shards, as Prophet or the asking node knew them before.
+    /// The shard routes, as Prophet or the polling node knew them before the poll.
     pub routes: Vec<ShardRoute>,
-    /// The addresses that the asking node cannot reach, each with the cause.
+    /// The addresses that the polling node cannot reach, each with the error.
     pub unreachable: Vec<(String, String)>,
-    /// Those of these addresses at which a node answers that has a new data folder, and is no store yet.
+    /// The unreachable addresses at which a node runs with a new data directory that has not registered as a store yet.
     pub new_folders: Vec<String>,
-    /// The reports of the stores on their disks.
+    /// The disk report of each store that sent one.
     pub disks: BTreeMap<StoreId, DiskReport>,
-    /// The stores that Prophet holds for slow.
+    /// The stores that Prophet has marked slow.
     pub slow: Vec<SlowStore>,
 }
 
 impl RollCall {
-    /// The checkup of `store`, if that very store has answered with one.
+    /// Returns the health report of `store`, unless it is missing or came from a different store at the same address.
     pub(super) fn checkup(&self, store: StoreId) -> Option<&StoreCheckup> {
         let (_, Answer::Checkup(checkup)) = self.stores.get(&store)? else { return None };
         checkup.store.as_ref().filter(|checkup| checkup.id == store)
     }
 
-    /// The checkups of all stores that have answered.
+    /// Returns the health reports of all stores that sent one.
     pub(super) fn checkups(&self) -> impl Iterator<Item = &StoreCheckup> {
         self.stores.keys().filter_map(|store| self.checkup(*store))
     }
 
-    /// The most of `stores` that one of them hears and is heard by, itself included: the votes that it could get.
+    /// Returns the most votes that any one of `stores` could get from the others: the number of stores, itself
+    /// included, with which it has two-way contact.
     ///
-    /// Stores that `share_a_shard` must report that they hear each other. Right after a replica has moved, they have
-    /// not tried their link yet, and so do not miss each other even if it is cut.
+    /// If `share_a_shard` is set, a link counts only if both stores have reported contact over it. Right after a
+    /// replica move the stores have not tried their link yet, so neither would report it as broken.
     pub(super) fn most_connected(&self, stores: &[StoreId], share_a_shard: bool) -> usize {
         let misses = |one: StoreId, other: StoreId| {
             let address = &self.stores[&other].0.raft_address;
@@ -85,7 +86,7 @@ impl RollCall {
         stores.iter().map(votes).max().unwrap_or_default()
     }
 
-    /// Whether `store` has answered.
+    /// Whether `store` responded to the poll.
     pub fn answers(&self, store: StoreId) -> bool {
         self.checkup(store).is_some() || matches!(self.stores.get(&store), Some((_, Answer::Present)))
     }

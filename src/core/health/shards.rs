@@ -1,6 +1,8 @@
-//! The shards by the answers of their stores. A replica is in service if its leader says that it has caught up, and its
-//! own store says that it hears a leader. Either alone is not enough: a replica at a wrong address still reaches its
-//! leader, and a leader notices only after an election time-out that a replica is gone.
+//! Derives the state of each shard from the stores' health reports.
+//!
+//! A replica is healthy if its leader reports that it has caught up, and its own store reports that it is in contact
+//! with a leader. Neither is enough alone: a replica at a wrong address can still reach its leader, and a leader
+//! notices a failed replica only after an election timeout.
 
 use std::{
     cmp::Reverse,
@@ -13,26 +15,26 @@ use crate::{
     wire::ShardHeartbeat,
 };
 
-/// The reason why a shard cannot serve.
+/// The reason why a shard is unavailable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unserved {
-    /// Half of its voters or more are lost.
+    /// At least half of the shard's voters are down.
     NoMajority,
-    /// Most of its voters run, and none of them leads.
+    /// A majority of the shard's voters are running, but none is the leader.
     NoLeader,
 }
 
-/// A shard at one look.
+/// The state of a shard as observed in one health poll.
 pub(super) struct Seen {
     pub shard: Shard,
     pub has_leader: bool,
-    /// Its leader with that leader's term, if that has answered.
+    /// The shard's leader and its term, if the leader responded.
     pub leader: Option<(Peer, u64)>,
-    /// The stores of the voters that are not known to be in service.
+    /// The stores of the voters that are not known to be healthy.
     pub missing: Vec<StoreId>,
-    /// Those of them whose replica is quarantined, or that no node hears.
+    /// The stores in `missing` whose replica is quarantined, or that no node can reach.
     pub lost: Vec<StoreId>,
-    /// Bytes of keys and values, if its leader has answered.
+    /// The size of the shard's keys and values in bytes, if its leader responded.
     pub size: Option<u64>,
 }
 
@@ -45,7 +47,8 @@ impl Seen {
         }
     }
 
-    /// Whether most voters are in service without `stores`. If it loses one, the others must be connected too.
+    /// Whether the shard keeps a healthy quorum if `stores` stop. If the shard has a voter there, the remaining voters
+    /// must also be able to reach each other.
     pub fn can_spare(&self, stores: &[StoreId], call: &RollCall) -> bool {
         let others = || self.shard.voters().map(|peer| peer.store).filter(|store| !stores.contains(store));
         let left: Vec<StoreId> = others().filter(|store| !self.missing.contains(store)).collect();
@@ -56,8 +59,8 @@ impl Seen {
         self.has_leader && 2 * call.most_connected(&left, true) > voters
     }
 
-    /// Whether a repair may make a voter on one of `stores`, and the shard has no majority without that one. The
-    /// missing voter counts until the new one votes.
+    /// Whether a repair may add a voter on one of `stores` that the shard would then need for its quorum. The failed
+    /// voter still counts towards the quorum size until the new one is promoted.
     pub fn may_come_to_need(&self, stores: &[StoreId], call: &RollCall) -> bool {
         let is_there = |peer: &Peer| stores.contains(&peer.store);
         let may_get_one = !self.missing.is_empty() && stores.iter().any(|store| call.answers(*store));
@@ -85,14 +88,14 @@ impl RollCall {
         seen.collect()
     }
 
-    /// The newest descriptor of each shard.
+    /// Returns the newest descriptor of each shard, excluding shards that were merged away.
     fn newest<'a>(&'a self, led: impl Iterator<Item = &'a Shard>) -> BTreeMap<ShardId, &'a Shard> {
         let mut newest: BTreeMap<ShardId, &Shard> = BTreeMap::new();
         for shard in self.routes.iter().map(|route| &route.shard).chain(led) {
             let known = newest.entry(shard.id).or_insert(shard);
             *known = if known.epoch.is_older_than(shard.epoch) { shard } else { known };
         }
-        // A shard that has had no leader since its split is known to its replicas alone.
+        // A shard that has had no leader since it was split off is known only to its own replicas.
         for shard in self.checkups().flat_map(|checkup| &checkup.leaderless) {
             let has_its_keys =
                 |known: &&Shard| known.range.overlaps(&shard.range) && known.epoch.version >= shard.epoch.version;
@@ -115,7 +118,7 @@ impl RollCall {
             Some(own) => own.quarantined.binary_search(&shard.id).is_ok(),
             None => !self.answers(peer.store) && !heard.contains(&peer.store),
         };
-        // The leader may be on a store that runs and has given no checkup.
+        // The leader may be on a store that is running but returned no health report.
         let is_unasked = |peer: &Peer| self.checkup(peer.store).is_none() && !is_lost(peer);
         let has_leader = leader.is_some() || shard.voters().any(is_unasked) && !shard.voters().any(is_leaderless);
         let follows = |peer: &Peer| {
@@ -135,7 +138,8 @@ impl RollCall {
     }
 }
 
-/// The shards whose first key is in one with a higher version. First keys never change, so these were merged.
+/// Returns the shards whose first key lies in a shard with a higher version. First keys never change, so those shards
+/// were merged away.
 fn merged_away(mut shards: Vec<&Shard>) -> Vec<ShardId> {
     shards.sort_by_key(|shard| (&shard.range.start, Reverse(shard.epoch.version)));
     let mut around: Vec<&Shard> = Vec::new();
@@ -156,7 +160,7 @@ mod tests {
         wire::{Checkup, StoreCheckup},
     };
 
-    /// A shard with voters on the stores 1 to 3, and with these `learners`.
+    /// Builds a shard with voters on stores 1 to 3 and the given `learners`. The voters on `missing` are unhealthy.
     fn seen(missing: &[u64], learners: &[u64]) -> Seen {
         let peer = |id, role| Peer { replica: ReplicaId(id), store: StoreId(id), role };
         let learners = learners.iter().map(|id| peer(*id, PeerRole::Learner));
@@ -203,7 +207,7 @@ mod tests {
         assert!(!seen(&[1, 2], &[]).can_spare(&[StoreId(4)], &call()));
     }
 
-    /// The store `id` answers, and has these `neighbours`.
+    /// Adds a health report from the store `id` with the given `neighbours` to the poll.
     fn answer_with(call: &mut RollCall, id: StoreId, neighbours: Vec<(StoreId, bool)>) {
         let info = store(id.0, Contact::Answers).info;
         let own =

@@ -1,4 +1,4 @@
-//! The notices about an upgrade that is under way.
+//! Notices about an upgrade in progress.
 
 use std::collections::BTreeSet;
 
@@ -6,12 +6,14 @@ use super::{Contact, Observed, ObservedStore};
 use crate::wire::{Problem, ProblemCode, Severity};
 
 impl Observed {
-    /// Nodes with an older build than the others.
+    /// Reports the nodes that run an older build than the others.
     pub(super) fn mixed(&self) -> Option<Problem> {
         let newest = self.stores.values().map(|store| store.info.true_build()).max()?;
-        // A node that fell silent right after its upgrade has not written the new version down.
+        // A node that became unresponsive right after its upgrade has not persisted the new version, so it also blocks
+        // the upgrade.
         let is_behind = |store: &&ObservedStore| {
-            // A store reports its folder's version with its first heartbeat, and not when it registers.
+            // A store first reports its data directory's version in a heartbeat, not at registration. A nonzero
+            // capacity shows that it has sent one.
             let has_old_folder = store.info.folder < newest && store.info.capacity > 0 && !holds(store);
             store.info.true_build() < newest || store.contact != Contact::Answers && has_old_folder
         };
@@ -27,7 +29,7 @@ impl Observed {
         })
     }
 
-    /// Nodes that keep the cluster at its old version.
+    /// Reports the nodes that hold the cluster at its old version, so that a rollback remains possible.
     pub(super) fn held(&self) -> Option<Problem> {
         let holding: BTreeSet<_> =
             self.stores.values().filter(|store| holds(store)).map(|store| store.info.id).collect();
