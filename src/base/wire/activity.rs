@@ -1,4 +1,4 @@
-//! The use of shards, from which Prophet decides on merges and on splits by load.
+//! Reports on shard activity, which Prophet uses to decide on merges and load-based splits.
 
 use std::time::Duration;
 
@@ -7,46 +7,48 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::{ShardId, StoreId};
 
-/// A store's report on the time since its last one.
+/// A store's report on its request load and idle shards since its previous report.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Activity {
-    /// The store.
+    /// The reporting store.
     pub store: StoreId,
-    /// That time.
+    /// The time since the previous report.
     pub window: Duration,
-    /// The requests that it has taken meanwhile.
+    /// The number of requests that the store received during `window`.
     pub requests: u64,
-    /// The keys of some of them, drawn by chance, with their shards.
+    /// A random sample of the requested keys, each with its shard.
     pub samples: Vec<(ShardId, Bytes)>,
-    /// Small shards that it leads and that have not changed for `merge-after`, with the versions of their ranges.
+    /// Small shards led by the store that have not changed for `merge-after`, each with the version of its range.
     pub idle: Vec<(ShardId, u64)>,
 }
 
 impl Activity {
-    /// Samples in one report.
+    /// Maximum number of sampled keys in one report.
     pub const SAMPLES_MAX: usize = 128;
-    /// Idle shards in one report.
+    /// Maximum number of idle shards in one report.
     pub const IDLE_MAX: usize = 1024;
 }
 
-/// An order to the leader of a shard. It is void if the version of the shard's range has changed since.
+/// Prophet's order to a shard's leader to split or merge the shard. The order is ignored if the version of the shard's
+/// range has changed in the meantime.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BoundaryOrder {
-    /// The shard.
+    /// The shard to split or merge.
     pub shard: ShardId,
-    /// The version that it was decided on.
+    /// The version of the shard's range on which Prophet based the order.
     pub version: u64,
-    /// The key at which the shard is to be split. Without one it is merged into its left neighbour.
+    /// The key at which to split the shard, or `None` to merge the shard into its left neighbour.
     pub split_key: Option<Bytes>,
 }
 
-/// A key that gets most requests of a shard over `split-load`. No split can spread them.
+/// A key that receives most of the requests of a shard whose load exceeds `split-load`. Splitting the shard cannot
+/// spread that load.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HotKey {
-    /// The key.
+    /// The hot key.
     pub key: Bytes,
-    /// Its shard.
+    /// The shard that contains the key.
     pub shard: ShardId,
-    /// Its requests in a second, estimated from samples.
+    /// Requests per second for the key, estimated from samples.
     pub per_second: u64,
 }

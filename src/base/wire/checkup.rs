@@ -1,4 +1,4 @@
-//! A node's answer to the question for its state.
+//! The health report that a node returns on request.
 
 use std::time::Duration;
 
@@ -10,24 +10,25 @@ use crate::{
     types::{NodeToken, Shard, ShardId, StoreId},
 };
 
-/// The state of a node at this moment. Heartbeats are too old to decide whether another node may stop.
+/// A node's current health report. Fetched on demand, because heartbeats are too stale for deciding whether another
+/// node may safely stop.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Checkup {
-    /// Its configured name.
+    /// The node's configured name.
     pub name: String,
-    /// Its data folder.
+    /// The token that identifies the node's data directory.
     pub node: NodeToken,
-    /// Whether it is a member of Prophet, or is to be one.
+    /// Whether the node is a member of Prophet, or is meant to become one.
     pub runs_prophet: bool,
-    /// Its store, if that runs.
+    /// The state of the node's store, or `None` if the store is not running.
     pub store: Option<StoreCheckup>,
-    /// The addresses that it cannot reach, each with the cause.
+    /// The addresses that the node cannot reach, each with the reason.
     pub unreachable: Vec<(String, String)>,
-    /// The time until its certificate expires; zero if it has expired, `None` without TLS.
+    /// The time until the node's TLS certificate expires: zero if it has expired, and `None` without TLS.
     pub certificate_left: Option<Duration>,
-    /// Its remarks on itself, each with its text.
+    /// The conditions that the node reports about itself, each with an explanatory message.
     pub notes: Vec<(Note, String)>,
-    /// The unreachable addresses whose node has a new data directory, and has not registered its store yet.
+    /// The unreachable addresses whose node has a new data directory and has not registered its store yet.
     pub new_folders: Vec<String>,
 }
 
@@ -43,61 +44,63 @@ impl Default for Checkup {
 }
 
 impl Checkup {
-    /// The text of the node's note, if it has that one.
+    /// Returns the message of `note`, or `None` if the report does not contain that note.
     pub fn note(&self, note: Note) -> Option<&str> {
         self.notes.iter().find(|(own, _)| *own == note).map(|(_, text)| text.as_str())
     }
 }
 
-/// A remark of a node on itself. Released builds know only these, so a new one is a tagged field of [`Checkup`].
+/// A condition that a node reports about itself. Released builds know only these variants, so add any new condition as
+/// a tagged field of [`Checkup`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Note {
-    /// Release 0.1.7 sends this if it refuses public addresses. It has no effect.
+    /// Sent by release 0.1.7 when it rejects public addresses. This build ignores the note.
     ProtectedMode,
-    /// Its data folder will not last, with the reason.
+    /// The node's data directory is not on persistent storage. The message gives the reason.
     VolatileData,
-    /// It takes no writes yet, with the reason.
+    /// The node does not accept writes yet. The message gives the reason.
     NoWritesYet,
-    /// It has got SIGTERM, and serves only for `shutdown-delay`.
+    /// The node has received SIGTERM, and keeps serving only for `shutdown-delay`.
     ShuttingDown,
-    /// It was asked for its strict readiness, and does not have it, with the reason.
+    /// The node failed its last strict readiness check. The message gives the reason.
     NotRejoined,
-    /// It was not even plainly ready when it was last asked for its strict readiness.
+    /// At its last strict readiness check, the node did not even pass the basic readiness check.
     NotReady,
-    /// Hosts among its `peers` belong to other clusters, with their names.
+    /// Some hosts in the node's `peers` setting belong to other clusters. The message lists them.
     OtherClusters,
-    /// Its configuration is probably a mistake, with the remedy.
+    /// The node's configuration is probably a mistake. The message gives the remedy.
     Doubt,
-    /// It has neither a host nor peers, so no other machine can join it.
+    /// The node has neither a host nor peers configured, so no other machine can join it.
     Alone,
-    /// The `host:port` of its HTTP API, to which the consoles of other nodes link.
+    /// The message is the `host:port` of the node's HTTP API, which the consoles of other nodes link to.
     Console,
-    /// It ignores other stores because of their data folders, with their names and the reasons.
+    /// The node ignores other stores because it distrusts their data directories. The message lists the stores and the
+    /// reasons.
     Ignores,
-    /// It waits for a restore from snapshots, with the reason.
+    /// The node is waiting for a restore from volume snapshots. The message gives the reason.
     RestoreWaits,
 }
 
 impl Note {
-    /// The entry of [`Checkup::notes`].
+    /// Returns an entry for [`Checkup::notes`] with the message `text`.
     pub fn entry(self, text: &str) -> (Note, String) {
         (self, text.into())
     }
 }
 
-/// The state of a store at this moment.
+/// The store's part of a node's health report.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoreCheckup {
-    /// The store.
+    /// The id of the store.
     pub id: StoreId,
-    /// The shards that it leads.
+    /// A current heartbeat for each shard that the store leads.
     pub led: Vec<ShardHeartbeat>,
-    /// The shards whose replica here has data and hears no leader, ascending.
+    /// The shards whose local replica has data but no contact with a leader, in ascending order.
     pub leaderless: Vec<Shard>,
-    /// The shards whose replica here is quarantined, ascending.
+    /// The shards whose local replica is quarantined, in ascending order.
     pub quarantined: Vec<ShardId>,
-    /// The stores that share a shard with it, each with whether it hears them.
+    /// The stores that share a shard with this store, each with whether messages from it are arriving.
     pub neighbours: Vec<(StoreId, bool)>,
-    /// Bytes that clients may still write.
+    /// The disk space that is still available for client writes, in bytes.
     pub available: Option<u64>,
 }

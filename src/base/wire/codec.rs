@@ -1,20 +1,21 @@
-//! One version byte, then postcard. Used for envelopes on the wire, for commands in the log and for rows on disk.
+//! The binary encoding: one version byte followed by postcard. Used for envelopes on the wire, commands in the raft
+//! log, and rows on disk.
 
 use std::convert::Infallible;
 
 use postcard::{DecodeError, DeserializerError, UnexpectedEnd};
 use serde::{Deserialize, Serialize};
 
-/// The version of everything that is encoded here. Raised by every change of a wire or disk type.
+/// The format version, written as the first byte of every encoding. Raised by any change to a wire or disk type.
 pub const VERSION: u8 = 11;
 
-/// An encoding that this build cannot read.
+/// The reason why this build cannot decode some bytes.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
-    /// Written by another version.
+    /// The bytes were encoded with a different format version.
     #[error("encoded with version {0}; this build reads version {VERSION}")]
     Version(u8),
-    /// Cut short, or not an encoding at all.
+    /// The bytes are truncated or otherwise invalid.
     #[error("not a valid encoding: {0}")]
     Malformed(String),
 }
@@ -29,7 +30,7 @@ impl CodecError {
 impl From<DeserializerError<UnexpectedEnd, Infallible>> for CodecError {
     #[cold]
     fn from(error: DeserializerError<UnexpectedEnd, Infallible>) -> CodecError {
-        // postcard prints only the name of a variant, such as "Pop".
+        // Write our own messages, because postcard's errors print only a variant name such as "Pop".
         CodecError::Malformed(match error {
             DeserializerError::Decode(DecodeError::Pop(_)) => "it ends inside a field".into(),
             DeserializerError::Custom(_) => "a field has a value that this build does not know".into(),
@@ -38,26 +39,28 @@ impl From<DeserializerError<UnexpectedEnd, Infallible>> for CodecError {
     }
 }
 
-/// Encodes `value`. It cannot fail: our types hold neither foreign maps nor unbounded recursion.
+/// Encodes `value` with the version byte. Cannot fail, because our types contain neither third-party maps nor unbounded
+/// recursion.
 pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
-    // Counting first is cheaper than growing, and `Bytes` takes a vector without spare capacity as it is.
+    // Computing the size first is cheaper than growing the vector, and `Bytes` can take over a vector without spare
+    // capacity as it is.
     let mut bytes = Vec::with_capacity(1 + encoded_bytes(value));
     encode_into(value, &mut bytes);
     bytes
 }
 
-/// As [`encode`], at the end of `out`.
+/// Encodes `value` with the version byte, and appends the result to `out`.
 pub fn encode_into<T: Serialize>(value: &T, out: &mut Vec<u8>) {
     out.push(VERSION);
     postcard::serialize_with_flavor(value, out).expect("our own types encode");
 }
 
-/// Bytes of the encoding of `value`, without the version.
+/// Returns the encoded size of `value` in bytes, excluding the version byte.
 pub fn encoded_bytes<T: Serialize>(value: &T) -> usize {
     postcard::serialized_size(value).expect("our own types encode")
 }
 
-/// Decodes what [`encode`] wrote; trailing bytes are refused.
+/// Decodes a value written by [`encode`]. Trailing bytes are an error.
 pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, CodecError> {
     match postcard::take_from_bytes(without_version(bytes)?)? {
         (value, []) => Ok(value),
@@ -65,7 +68,7 @@ pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, CodecError> 
     }
 }
 
-/// The postcard in what [`encode`] wrote.
+/// Checks the version byte written by [`encode`], and returns the postcard payload that follows it.
 #[inline]
 pub(crate) fn without_version(bytes: &[u8]) -> Result<&[u8], CodecError> {
     match bytes.split_first() {

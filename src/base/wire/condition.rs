@@ -1,4 +1,4 @@
-//! How well a node works, and Prophet's verdict on it.
+//! The latencies that a node measures, and Prophet's record of the nodes that it considers slow.
 
 use std::{fmt, time::Duration};
 
@@ -6,22 +6,22 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::StoreId;
 
-/// The reason why a node is slow. A starved node also measures a slow disk and network, so that comes first.
+/// The reason why a node is slow. CPU comes first, because a CPU-starved node also measures a slow disk and network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SlowCause {
-    /// Its timers and turns are late.
+    /// The node's timers and driver turns run late.
     Cpu,
-    /// Its syncs take long.
+    /// The node's disk syncs are slow.
     Disk,
-    /// Round trips to its peers take long.
+    /// Round trips to the node's peers are slow.
     Network,
 }
 
 impl SlowCause {
-    /// All of them, in the order of [`Condition::delays`].
+    /// All causes, in the order of [`Condition::delays`].
     pub const ALL: [SlowCause; 3] = [SlowCause::Cpu, SlowCause::Disk, SlowCause::Network];
 
-    /// No shorter delay makes a node slow, however quick its peers are.
+    /// Returns the minimum delay at which a node can be considered slow for this cause, however fast its peers are.
     pub fn floor(self) -> Duration {
         Duration::from_millis(match self {
             SlowCause::Cpu | SlowCause::Network => 20,
@@ -29,7 +29,7 @@ impl SlowCause {
         })
     }
 
-    /// Its label in metrics.
+    /// Returns the metrics label for this cause.
     pub fn label(self) -> &'static str {
         match self {
             SlowCause::Cpu => "cpu",
@@ -39,40 +39,41 @@ impl SlowCause {
     }
 }
 
-/// A node's typical delays in the last seconds.
+/// A node's typical CPU, disk and network delays over the last few seconds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Condition {
-    /// Its store.
+    /// The store on the reporting node.
     pub store: StoreId,
-    /// For each of [`SlowCause::ALL`]; zero where it has measured nothing.
+    /// The delay for each cause in [`SlowCause::ALL`], or zero if the node has no measurement.
     pub delays: [Duration; 3],
-    /// Whether it runs with a damaged page, which a read may meet.
+    /// Whether the node is running with a corrupt page, which a read could hit.
     pub has_damaged_file: bool,
 }
 
 impl Condition {
-    /// A node is slow if a delay is so many times the usual one.
+    /// A node is slow if one of its delays is this many times the usual delay of its peers.
     pub const SLOW_FACTOR: u32 = 4;
 
-    /// Whether Prophet needs it, to judge this node or another one. It takes a node without a report for a quick one.
+    /// Returns whether Prophet needs this report to assess this node or to compare others with it. Prophet assumes that
+    /// a node without a report is fast.
     pub fn is_remarkable(&self) -> bool {
         let counts = |(cause, delay): (SlowCause, Duration)| delay > cause.floor() / Self::SLOW_FACTOR;
         self.has_damaged_file || SlowCause::ALL.into_iter().zip(self.delays).any(counts)
     }
 }
 
-/// A store from which Prophet keeps leaders away.
+/// A store that Prophet considers slow, and therefore keeps leaders away from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlowStore {
-    /// The store.
+    /// The slow store.
     pub store: StoreId,
-    /// The cause.
+    /// The resource that is slow.
     pub cause: SlowCause,
-    /// Its delay, and the median of its peers, when it was last too long.
+    /// The store's delay and the median delay of its peers, as of the last time that the delay was too long.
     pub delays: (Duration, Duration),
-    /// The time since the verdict.
+    /// The time since Prophet marked the store as slow.
     pub since: Duration,
-    /// The time for which it still has to be quick.
+    /// How much longer the store must stay fast before Prophet stops treating it as slow.
     pub probation: Duration,
 }
 

@@ -1,41 +1,42 @@
-//! The messages by which stores confirm reads, for many shards at once.
-//!
+//! The messages with which stores confirm leadership for linearizable reads, batched across shards.
 
 use serde::{Deserialize, Serialize};
 
 use crate::types::{Incarnation, ReplicaId, ShardId};
 
-/// A question about the leadership of one shard, or its answer.
+/// A request to confirm the leadership of one shard for a read, or the response to such a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Confirmation {
-    /// The shard.
+    /// The shard whose leadership is being confirmed.
     pub shard: ShardId,
     /// The sending replica.
     pub from: ReplicaId,
-    /// The replica that it is meant for.
+    /// The receiving replica.
     pub to: ReplicaId,
-    /// The term of the replica that asks.
+    /// The raft term of the requesting replica.
     pub term: u64,
-    /// The incarnation of the node that asks, and its number for this round. No other round has both.
+    /// Uniquely identifies the confirmation round: the requesting node's incarnation and its round counter.
     pub round: (Incarnation, u64),
-    /// The question or the answer.
+    /// The kind of request or response.
     pub step: ConfirmStep,
 }
 
-/// The content of a [`Confirmation`].
+/// The kind of request or response in a [`Confirmation`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ConfirmStep {
-    /// A leader asks a voter whether it has the same term. A voter asks its leader for a read index.
+    /// From a leader, requests that a voter confirm that it is in the same term. From a voter, requests a read index
+    /// from the leader.
     Ask,
-    /// The voter has the same term.
+    /// The voter confirms that it is in the leader's term.
     Agree,
-    /// The leader and the voter that asks are a majority in this term.
+    /// The leader's response to a follower read. Sent if the leader and the requesting voter form a quorum in this
+    /// term, so that no heartbeat round is needed.
     ReadIndex {
-        /// The index that the reads have to see.
+        /// The log index that the follower must apply before serving the reads.
         index: u64,
-        /// The time of the shard in milliseconds; zero for none.
+        /// The shard's time in milliseconds, or zero if it has none.
         time: u64,
     },
-    /// The reads have to take raft's own way.
+    /// The request is rejected, so the reads must fall back to raft's own read index protocol.
     Refuse,
 }

@@ -1,4 +1,5 @@
-//! Requests to stores for a cut, which is one moment across all shards. See src/service/txn/README.md.
+//! The requests with which a coordinator takes and reads a consistent snapshot, which shows all shards at one moment.
+//! See src/service/txn/README.md.
 
 use std::{fmt, str::FromStr, time::Duration};
 
@@ -9,21 +10,23 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::{LockOwner, Settlements};
 use crate::types::{Incarnation, KeyRange, Order, ShardId, StoreId};
 
-/// The name of a cut. It is random, and ends with a hash of its user's name, so every node can check the owner.
+/// The id of a consistent snapshot. The high bits are random and the low bits are a hash of the owner's user name, so
+/// that any node can check ownership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct CutId(pub u64);
 
 impl CutId {
-    /// The bits of the hash. It needs no secret: an id with another hash names another cut.
+    /// Mask for the bits that hold the hash of the owner. The hash needs no secret, because an id with a different hash
+    /// refers to a different snapshot.
     const OWNER: u64 = (1 << 24) - 1;
 
-    /// The id of a new cut of `user`.
+    /// Creates the id of a new consistent snapshot owned by `user`.
     pub fn new(random: u64, user: &str) -> CutId {
         let random = random & !CutId::OWNER;
         CutId(random | (xxh3_64_with_seed(user.as_bytes(), random) & CutId::OWNER))
     }
 
-    /// Whether `user` has begun the cut.
+    /// Returns whether `user` started this consistent snapshot.
     pub fn is_of(self, user: &str) -> bool {
         self == CutId::new(self.0, user)
     }
@@ -44,83 +47,90 @@ impl FromStr for CutId {
     }
 }
 
-/// A step of a cut.
+/// A request to one store to take, read or release its part of a consistent snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CutStep {
-    /// Keep writes waiting, for this time at most. Take a view when the logs are applied, or after half of that time.
-    /// The flag says that an administrator asks, for whom a store keeps its last place.
+    /// Pauses writes for at most the given duration. The store pins a view once its logs are applied, or after half of
+    /// the duration. The flag is set for an administrator, for whom a store reserves its last snapshot slot.
     Pause(Duration, bool),
-    /// Go on, and confirm the shards whose logs have not changed since the view. They are the store's pieces.
+    /// Resumes writes, and confirms leadership of the shards whose logs have not changed since the view was pinned.
+    /// These shards become the store's parts of the snapshot.
     Resume,
-    /// Name the pieces again.
+    /// Requests the key ranges of the store's parts of the snapshot again.
     Pieces,
-    /// Read the piece with the start of the range.
+    /// Reads a page of rows in ascending order from the shard that contains the start of the range.
     Page {
-        /// Which keys.
+        /// The key range to read.
         range: KeyRange,
-        /// Rows at the most.
+        /// Maximum number of rows to return.
         rows_max: u32,
-        /// Bytes of keys and values at the most, about.
+        /// Approximate limit on the total size of the returned keys and values, in bytes.
         bytes_max: u32,
     },
-    /// Read the primary lock of this transaction.
+    /// Reads the effects stored in this transaction's primary lock.
     Effects(LockOwner),
-    /// Go on, and give up the view.
+    /// Resumes writes and releases the pinned view.
     End,
-    /// As [`Self::Page`], descending. The page has no rows if the range reaches beyond the piece.
+    /// Reads a page of rows in descending order. The page is empty if the range extends beyond the shard that contains
+    /// its start.
     ReversePage {
-        /// Which keys.
+        /// The key range to read.
         range: KeyRange,
-        /// Rows at the most.
+        /// Maximum number of rows to return.
         rows_max: u32,
-        /// Bytes of keys and values at the most, about.
+        /// Approximate limit on the total size of the returned keys and values, in bytes.
         bytes_max: u32,
     },
-    /// Name the revisions and the locked keys of the pieces, and keep the keys of all further changes.
+    /// Requests the revision and the locked keys of each of the store's shards in the snapshot. The store also starts
+    /// to retain the keys of all later changes.
     Revisions,
-    /// Name the keys of one piece that have changed after a revision, up to the cut.
+    /// Lists the keys of one shard that changed between a revision and the snapshot.
     ChangedKeys {
-        /// Which keys.
+        /// The key range to list changes in.
         range: KeyRange,
-        /// That revision.
+        /// Only changes after this revision are listed.
         after: u64,
     },
-    /// Find the locked keys of the piece with the start of the range. The rows of the page have no content.
+    /// Lists the locked keys of the shard that contains the start of the range. The returned rows have no values.
     LockedKeys(KeyRange),
-    /// Read some rows of the piece with the first key. The `next` of the page is the first key that was not read.
+    /// Reads the given keys from the shard that contains the first of them. The page's `next` is the first key that was
+    /// not read.
     Rows {
-        /// At least one, ascending.
+        /// The keys to read, in ascending order. Must not be empty.
         keys: Vec<Bytes>,
-        /// Bytes of keys and values at the most, about.
+        /// Approximate limit on the total size of the returned keys and values, in bytes.
         bytes_max: u32,
     },
-    /// Say how long it is until [`Self::PauseShared`] would be admitted. From now on the store sends other cuts to the
-    /// shared one. Since [`crate::types::ClusterVersion::SAFE_DEFAULTS`], as are the next three.
+    /// Announces a shared snapshot, and requests the time until the store would accept [`Self::PauseShared`]. The store
+    /// then redirects other snapshots to the shared one. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     AnnounceShared,
-    /// Pause writes for a snapshot that the scans of all nodes share. A store reserves a slot for such snapshots.
+    /// Pauses writes for a snapshot that is shared by the scans of all nodes. A store reserves a slot for such
+    /// snapshots. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     PauseShared(Duration),
-    /// Make this cut from the view and the pieces of a shared one, without a pause.
+    /// Creates this snapshot from the pinned view and the shards of a shared snapshot, without pausing writes. Requires
+    /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     Copy {
-        /// The shared cut.
+        /// The shared snapshot to copy.
         shared: CutId,
-        /// Whether an administrator asks, for whom a store reserves its last slot.
+        /// Whether the requester is an administrator, for whom a store reserves its last snapshot slot.
         is_admin: bool,
     },
-    /// Read a page of keys with empty values, in either order.
+    /// Reads a page of keys without their values, in either order. Requires
+    /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     KeysPage {
-        /// Which keys.
+        /// The key range to read.
         range: KeyRange,
-        /// Rows at the most.
+        /// Maximum number of rows to return.
         rows_max: u32,
-        /// Bytes of keys at the most, about.
+        /// Approximate limit on the total size of the returned keys, in bytes.
         bytes_max: u32,
-        /// Whether the page descends.
+        /// Whether to return the keys in descending order.
         is_reverse: bool,
     },
 }
 
 impl CutStep {
-    /// The step that reads a page in this order.
+    /// Returns the step that reads a page of `range` in the given `order`.
     pub fn page(range: KeyRange, rows_max: u32, bytes_max: u32, order: Order) -> CutStep {
         match order {
             Order::Ascending => CutStep::Page { range, rows_max, bytes_max },
@@ -129,104 +139,109 @@ impl CutStep {
     }
 }
 
-/// The result of a [`CutStep`].
+/// A store's response to a [`CutStep`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CutReply {
-    /// The store has its view, and its writes wait.
+    /// The store has pinned its view and paused its writes.
     Paused,
-    /// The keys of the store's pieces.
+    /// The key ranges of the shards that the store contributes to the snapshot.
     Pieces(Vec<KeyRange>),
-    /// A page.
+    /// A page of rows from the snapshot.
     Page(CutPage),
-    /// The effects that the primary lock has; none unless the transaction is committed in the cut.
+    /// The effects stored in the primary lock. Empty unless the transaction is committed as of the snapshot.
     Effects(Settlements),
-    /// The store cannot do that now, and why.
+    /// The store cannot execute the step at the moment, for the given reason.
     Later(String),
-    /// The store does not have this cut, or not these keys in it.
+    /// The store does not have this snapshot, or its part of the snapshot does not contain these keys.
     Over,
-    /// The page needs a value that no replica can read.
+    /// The page contains a corrupt value that no replica can read.
     Lost(String),
-    /// To [`CutStep::Revisions`].
+    /// Response to [`CutStep::Revisions`].
     Revisions(StoreId, Incarnation, Vec<PieceRevision>),
-    /// To [`CutStep::ChangedKeys`].
+    /// Response to [`CutStep::ChangedKeys`].
     ChangedKeys(ChangedKeys),
-    /// To [`CutStep::AnnounceShared`]: the time after which it is worth asking again, or zero.
+    /// Response to [`CutStep::AnnounceShared`]: how long to wait before retrying, or zero if the store is ready to
+    /// pause.
     Rest(Duration),
-    /// To [`CutStep::Pause`]: shared cuts take all pauses at present, so this cut has to be a [`CutStep::Copy`] of the
-    /// next one. Only a store that has had [`CutStep::AnnounceShared`] says so.
+    /// Response to [`CutStep::Pause`]: all pauses are currently reserved for shared snapshots, so this snapshot must be
+    /// a [`CutStep::Copy`] of the next shared one. Sent only by a store that has received [`CutStep::AnnounceShared`].
     UseShared,
-    /// [`Self::Page`] with its [`CutPage::stamp`]. Shards have a stamp only from
-    /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`] on, so no older build gets this reply or the next one.
+    /// A [`Self::Page`] together with its [`CutPage::stamp`]. Shards have a timestamp only from
+    /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`] on, so an older build never receives this variant or
+    /// [`Self::StampedRevisions`].
     StampedPage(CutPage, u64),
-    /// [`Self::Revisions`], if some of the pieces have a stamp.
+    /// Replaces [`Self::Revisions`] if some of the shards have a timestamp, and adds the times of those shards.
     StampedRevisions(StoreId, Incarnation, Vec<PieceRevision>, Vec<PieceTime>),
 }
 
-/// A cut that began after a node asked for it, and that the node has to release.
+/// A shared consistent snapshot. The snapshot was started after the node requested it, and the node must release it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SharedCut {
     /// The id of the snapshot.
     pub id: CutId,
-    /// The pieces with the keys that the node has named, each with the address of its store.
+    /// The parts of the snapshot that cover the requested keys: the key range of each, and the address of its store.
     pub pieces: Vec<(KeyRange, String)>,
 }
 
-/// The state of a piece, from which a continuous backup goes on at its next cut.
+/// The revision and locks of one shard in a consistent snapshot. A continuous backup uses them as the starting point
+/// for its next snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PieceRevision {
-    /// Its keys.
+    /// The shard's key range.
     pub range: KeyRange,
-    /// The revision of its shard in the view.
+    /// The shard's revision in the pinned view.
     pub revision: u64,
-    /// Keys that a transaction has locked. Its commit in another shard changes them without a new revision.
+    /// The keys that are locked by a transaction. If the transaction commits in another shard, these keys change
+    /// without a new revision in this one.
     pub locked: Vec<Bytes>,
-    /// From this key on there may be further locks, which [`CutStep::LockedKeys`] finds.
+    /// If `locked` may be incomplete, the key from which [`CutStep::LockedKeys`] should look for further locks.
     pub more_locks_from: Option<Bytes>,
 }
 
-/// The moment of a piece, by which a continuous backup ages the TTLs of unchanged keys.
+/// The time of one shard in a consistent snapshot. A continuous backup uses it to age the TTLs of unchanged keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PieceTime {
-    /// Its shard.
+    /// The shard that the times belong to.
     pub shard: ShardId,
-    /// The time of that shard in the view, in milliseconds.
+    /// The shard's time in the pinned view, in milliseconds.
     pub time: u64,
-    /// See [`CutPage::stamp`].
+    /// The Unix time in milliseconds from which the shard's remaining TTLs count, as in [`CutPage::stamp`].
     pub stamp: u64,
 }
 
-/// The keys of some changes.
+/// A page of the keys that changed between a revision and a consistent snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangedKeys {
-    /// Ascending.
+    /// The changed keys, in ascending order.
     pub keys: Vec<Bytes>,
-    /// Ranges in which any key may have changed: they were deleted, or the store has forgotten their changes.
+    /// Ranges in which any key may have changed, because the range was deleted or the store has discarded its history.
     pub ranges: Vec<KeyRange>,
-    /// The `after` of the next page; `None` if this page reaches the cut.
+    /// The `after` revision for the next page, or `None` if this page reaches the snapshot.
     pub next: Option<u64>,
 }
 
-/// Rows of one piece.
+/// A page of rows from one shard of a consistent snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CutPage {
-    /// In the order of the scan.
+    /// The rows, in scan order.
     pub rows: Vec<CutRow>,
-    /// The [position](Order) of the next page, which may be in the next piece; `None` at the end of the range.
+    /// The [position](Order) of the next page, which may lie in the next shard, or `None` at the end of the range.
     pub next: Option<Bytes>,
-    /// The end of the piece; empty if no other follows.
+    /// The end key of the shard, or empty for the last shard.
     pub end: Bytes,
-    /// The Unix time in milliseconds from which the TTLs count. It travels in [`CutReply::StampedPage`].
+    /// The Unix time in milliseconds from which the remaining TTLs count. Not serialized with the page:
+    /// [`CutReply::StampedPage`] carries it.
     #[serde(skip)]
     pub stamp: Option<u64>,
 }
 
-/// A key in a cut.
+/// A row in a consistent snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CutRow {
-    /// The key.
+    /// The row's key.
     pub key: Bytes,
-    /// The key's value, and the milliseconds that are left of its TTL.
+    /// The value and its remaining TTL in milliseconds, or `None` if the row has no value.
     pub content: Option<(Bytes, Option<u64>)>,
-    /// The transaction that may write it, and the version that it has reserved.
+    /// The transaction that holds a write lock on the key, and the version that the lock has reserved.
     pub writer: Option<(LockOwner, u64)>,
 }

@@ -1,5 +1,5 @@
-//! Requests to a shard and their answers. One key has one [`Read`] and one [`Write`], and their [`Answer`] goes
-//! unchanged from the shard to the caller of the router. `encoding` has the encodings.
+//! Requests to a shard, and their responses. All single-key operations are a [`Read`] or a [`Write`], and their
+//! [`Answer`] passes unchanged from the shard to the caller of the router. The wire formats are in `encoding`.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,116 +12,118 @@ use crate::types::{ClusterVersion, Epoch, Incarnation, KeyRange, Order, ShardId,
 /// An operation on the keys of a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Op {
-    /// Read a key.
+    /// Reads one key.
     Read(Read),
-    /// Change a key.
+    /// Writes or deletes one key.
     Write(Write),
-    /// Read the rows of a range in order, linearizably, as far as this shard has them.
+    /// Reads the rows of a range in order, linearizably, up to the boundary of this shard.
     Scan {
-        /// Which keys.
+        /// The key range to scan.
         range: KeyRange,
-        /// Rows at the most.
+        /// Maximum number of rows to return.
         rows_max: u32,
-        /// Bytes of keys and values at the most, about. A longer first row is returned all the same.
+        /// Approximate limit on the total size of the returned keys and values, in bytes. The first row is returned
+        /// even if it exceeds the limit.
         bytes_max: u32,
-        /// The part of each row that the page has.
+        /// What to return for each row.
         detail: ScanDetail,
-        /// A descending scan also goes to the shard of the
-        /// range's start. If the range reaches beyond that shard, the answer is [`RangeAnswer::Next`] with its end.
+        /// The direction of the scan. A descending scan is also routed to the shard that contains the start of the
+        /// range. If the range extends beyond that shard, the response is [`RangeAnswer::Next`] with the shard's end
+        /// key.
         order: Order,
-        /// Whether a page of rows or keys comes as [`RangeAnswer::Part`], so that it can be checked later. It needs
-        /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
+        /// Whether to return a page of rows or keys as [`RangeAnswer::Part`], which can later be checked for changes.
+        /// Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
         is_part: bool,
     },
-    /// Read all rows of a shard from a key on, page by page, as of the moment of the first page.
+    /// Reads all rows of a shard from a key onwards, page by page. All pages show the state as of the first page.
     Export {
         /// The first key of the page.
         from: Bytes,
-        /// The view that the page before has named; `None` for the first page.
+        /// The view returned with the previous page, or `None` for the first page.
         view: Option<HeldView>,
-        /// Bytes of keys and values at the most, about.
+        /// Approximate limit on the total size of the returned keys and values, in bytes.
         bytes_max: u32,
-        /// Whether the pages have [`Exported::ttls`]. The first page decides for all.
+        /// Whether to include [`Exported::ttls`]. The value in the first request applies to all pages.
         wants_ttls: bool,
     },
-    /// Split the shard that holds this key, so that the key is the first one of the right part.
+    /// Splits the shard that contains `key`.
     Split {
-        /// The key.
+        /// The split key, which becomes the first key of the right shard.
         key: Bytes,
-        /// Whether Prophet never merges the two parts.
+        /// Whether to pin the new boundary, so that Prophet never merges the two shards again.
         pins: bool,
     },
-    /// A request of a transaction.
+    /// An operation of the transaction protocol.
     Txn(Arc<TxnOp>),
-    /// A request for a range.
+    /// An operation on a key range or a shard boundary.
     Range(Box<RangeOp>),
 }
 
-/// The part of each row that a scan returns. Without values,
-/// a page has as many rows as the limit of bytes has room for keys.
+/// What a scan returns for each row. Without values, only the keys count towards the page's byte limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ScanDetail {
     /// Keys and values.
     Values,
-    /// [`Answer::Rows`] with empty values.
+    /// Keys only, returned as [`Answer::Rows`] with empty values.
     Keys,
-    /// [`Answer::Counted`].
+    /// The number of keys, returned as [`Answer::Counted`].
     Count,
-    /// [`Answer::Counted`] with the bytes of the stored rows in place of their number. It waits for no lock.
+    /// The stored size of the rows in bytes, returned as [`Answer::Counted`] in place of the count. Does not wait for
+    /// locks.
     Size,
-    /// Keys, each with an encoded [`TimedValue`]. Only a leader answers. Since
+    /// Keys, each with an encoded [`TimedValue`]. Served only by the leader. Requires
     /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     Timed,
 }
 
 impl ScanDetail {
-    /// Whether a scan reads the values of its rows.
+    /// Returns whether the scan reads the values of its rows.
     pub fn has_values(self) -> bool {
         matches!(self, ScanDetail::Values | ScanDetail::Timed)
     }
 }
 
-/// The content of a row in a scan for [`ScanDetail::Timed`]. It is encoded in the place of the value, so that these rows
-/// are joined and checked like any others.
+/// A value with its TTL, as returned by a [`ScanDetail::Timed`] scan. The struct is encoded into the row's value, so
+/// that these rows can be joined and checked like any others.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TimedValue {
-    /// The value.
+    /// The key's value.
     pub value: Value,
-    /// The milliseconds that are left of its TTL, if it has one.
+    /// The remaining TTL in milliseconds, if the key has one.
     pub millis_left: Option<u64>,
-    /// See [`Exported::stamp`].
+    /// The Unix time in milliseconds from which `millis_left` counts, as in [`Exported::stamp`].
     pub stamp: Option<u64>,
 }
 
 impl TimedValue {
-    /// Its form in a row.
+    /// Encodes the struct as the value of a scanned row. The timestamp is omitted if the key has no TTL.
     pub fn into_row(self) -> Bytes {
         super::encode(&TimedValue { stamp: self.millis_left.and(self.stamp), ..self }).into()
     }
 }
 
 impl Op {
-    /// A scan of keys and values.
+    /// Creates an ascending scan of keys and values.
     pub fn scan(range: KeyRange, rows_max: u32, bytes_max: u32) -> Op {
         Op::Scan { range, rows_max, bytes_max, detail: ScanDetail::Values, order: Order::Ascending, is_part: false }
     }
 
-    /// A read of the value alone.
+    /// Creates a read that returns only the key's value.
     pub fn get(key: Bytes) -> Op {
         Op::Read(Read { key, detail: ReadDetail::Value })
     }
 
-    /// A plain write of a value.
+    /// Creates an unconditional write of `value`, without a TTL.
     pub fn set(key: Bytes, value: Value) -> Op {
         Op::Write(Write::plain(key, Edit::Put(value)))
     }
 
-    /// A plain removal.
+    /// Creates an unconditional delete of `key`.
     pub fn delete(key: Bytes) -> Op {
         Op::Write(Write::plain(key, Edit::Remove))
     }
 
-    /// The key of the operation; of a range, its start.
+    /// Returns the key by which the operation is routed. For a range, this is the start key.
     pub fn key(&self) -> &[u8] {
         match self {
             Op::Read(Read { key, .. }) | Op::Write(Write { key, .. }) | Op::Split { key, .. } => key,
@@ -132,13 +134,13 @@ impl Op {
         }
     }
 
-    /// The store that holds the view of an export.
+    /// Returns the store that holds the pinned view, if the operation continues an export.
     pub fn holder(&self) -> Option<StoreId> {
         let Op::Export { view, .. } = self else { return None };
         view.map(|view| view.store)
     }
 
-    /// Its kind, for metrics and logs.
+    /// Returns the name of the operation, for metrics and logs.
     pub fn name(&self) -> &'static str {
         match self {
             Op::Read(_) => "get",
@@ -151,7 +153,7 @@ impl Op {
         }
     }
 
-    /// The bytes of its keys and its value.
+    /// Returns the total size of the operation's keys and values, in bytes.
     pub fn bytes(&self) -> usize {
         match self {
             Op::Scan { range, .. } => range.start.len() + range.end.len(),
@@ -161,12 +163,13 @@ impl Op {
         }
     }
 
-    /// The bytes of the value that it writes.
+    /// Returns the size in bytes of the value in a single-key write, or zero for any other operation.
     pub fn value_bytes(&self) -> usize {
         if let Op::Write(write) = self { write.edit.bytes() } else { 0 }
     }
 
-    /// Whether it may be sent again without harm: it changes nothing, or it or its transaction has an id.
+    /// Returns whether the operation is safe to retry: it changes nothing, or an id of the write or its transaction
+    /// identifies duplicates.
     pub fn may_repeat(&self) -> bool {
         match self {
             Op::Txn(op) => !matches!(**op, TxnOp::Run(_, None) | TxnOp::RunSteps(_) | TxnOp::Commit(..)),
@@ -175,7 +178,7 @@ impl Op {
         }
     }
 
-    /// Whether it changes nothing.
+    /// Returns whether the operation is read-only.
     pub fn is_read(&self) -> bool {
         match self {
             Op::Read(_) | Op::Scan { .. } | Op::Export { .. } => true,
@@ -185,12 +188,13 @@ impl Op {
         }
     }
 
-    /// Whether a follower may be asked. Exports and the lists of watches need the leader's state.
+    /// Returns whether a follower may serve the operation. Exports and the initial listings of watches need state that
+    /// only the leader has.
     pub fn may_follower_answer(&self) -> bool {
         self.followers_answer_since().is_some()
     }
 
-    /// The first version of a cluster whose followers answer it.
+    /// Returns the first cluster version in which followers serve the operation, or `None` if only the leader does.
     pub fn followers_answer_since(&self) -> Option<ClusterVersion> {
         match self {
             Op::Scan { detail: ScanDetail::Timed, .. } => None,
@@ -201,7 +205,7 @@ impl Op {
         }
     }
 
-    /// Whether it removes its keys, so that it frees space.
+    /// Returns whether the operation only deletes keys, and therefore frees space.
     pub fn only_removes(&self) -> bool {
         match self {
             Op::Range(op) => matches!(**op, RangeOp::Delete(_)),
@@ -210,30 +214,30 @@ impl Op {
     }
 }
 
-/// Names the state of a store at one moment, which the store holds for the next page of an export.
+/// Identifies a point-in-time view that a store keeps pinned for the next page of an export.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeldView {
-    /// The store.
+    /// The store that holds the view.
     pub store: StoreId,
-    /// Its incarnation.
+    /// The store's incarnation when it pinned the view.
     pub incarnation: Incarnation,
-    /// Grows with each export of that incarnation.
+    /// A counter that increases with each export within that incarnation.
     pub number: u64,
 }
 
 /// A page of an export.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Exported {
-    /// Ascending by key.
+    /// The keys and values, in ascending key order.
     pub rows: Vec<(Bytes, Value)>,
-    /// The end of the shard's keys, where the next shard begins; empty if there is none.
+    /// The shard's end key, where the next shard starts, or empty for the last shard.
     pub end: Bytes,
-    /// The start of the next page, and the view that it has to name; `None` at the end of the shard.
+    /// The start key and the view to pass when requesting the next page, or `None` at the end of the shard.
     pub next: Option<(Bytes, HeldView)>,
-    /// Each row with a TTL by its place in the page, with the milliseconds that it had left at the moment of the
-    /// first page. `None` unless the export wants them.
+    /// The index and remaining TTL of each row that has a TTL, in milliseconds as of the first page. `None` unless the
+    /// export requested TTLs.
     pub ttls: Option<Vec<(usize, u64)>>,
-    /// The Unix time in milliseconds from which `ttls` count. A shard has one only from
+    /// The Unix time in milliseconds from which `ttls` count. Shards have this timestamp only from
     /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`] on.
     pub stamp: Option<u64>,
 }
@@ -241,70 +245,69 @@ pub struct Exported {
 /// A request to the leader of a shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DataRequest {
-    /// The shard that the sender believes the key to be in.
+    /// The shard that contains the key, according to the sender's routes.
     pub shard: ShardId,
-    /// The epoch that the sender knows.
+    /// The shard's epoch, according to the sender's routes.
     pub epoch: Epoch,
-    /// The time for which the sender still waits for an answer. A store does not propose a request that no sender waits
-    /// for.
+    /// How much longer the sender will wait for the response. A store does not propose a request after this timeout.
     pub timeout: Duration,
-    /// The operation.
+    /// The operation to execute.
     pub op: Op,
-    /// Whether a get or a scan takes the rows that the replica has applied, without a read index. Such a read is not
-    /// linearizable. Only a node's own store gets one, so no message has this field.
+    /// Whether a get or scan reads the replica's applied state without a read index, and so is not linearizable. Such
+    /// reads only go to the node's own store, so the field is not serialized.
     #[serde(skip)]
     pub is_local: bool,
 }
 
 impl DataRequest {
-    /// A request that is not [local](Self::is_local).
+    /// Creates a request that is not a [local read](Self::is_local).
     pub fn new(shard: ShardId, epoch: Epoch, timeout: Duration, op: Op) -> DataRequest {
         DataRequest { shard, epoch, timeout, op, is_local: false }
     }
 }
 
-/// The reply to a [`DataRequest`]: it is done, it did not happen, or it may have.
+/// The response to a [`DataRequest`]: the request succeeded, had no effect, or has an unknown outcome.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DataReply {
-    /// It is done. A write is durable on a majority and applied.
+    /// The request succeeded. A write is durable on a quorum and has been applied.
     Done(Answer),
-    /// It did not happen, and why.
+    /// The request was rejected and had no effect.
     Refused(Refusal),
-    /// A write that may or may not have happened, and the reason for the doubt.
+    /// A write may or may not have taken effect. The message explains why the outcome is unknown.
     Unknown(String),
 }
 
 /// The result of an [`Op`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// Of a read, with the detail that it has asked for: `None` where the key is missing.
+    /// The result of a read, or `None` if the key does not exist, and the level of detail that the read requested.
     Found(Option<Found>, ReadDetail),
-    /// Of a write or a split.
+    /// The result of a write or a split.
     Written(Written),
-    /// Of a scan.
+    /// A page of a scan.
     Rows {
-        /// In the order of the scan.
+        /// The keys and values, in scan order.
         rows: Vec<(Bytes, Value)>,
-        /// The [position](Order) of the next page; `None` at the end of the range.
+        /// The [position](Order) of the next page, or `None` at the end of the range.
         next: Option<Bytes>,
     },
-    /// Of a scan that only counts.
+    /// A page of a scan that only counts keys or bytes.
     Counted {
-        /// The number of keys in the page.
+        /// The number of keys in the page, or their stored size in bytes for [`ScanDetail::Size`].
         keys: u64,
-        /// The start of the next page; `None` at the end of the range.
+        /// The start key of the next page, or `None` at the end of the range.
         next: Option<Bytes>,
     },
-    /// Of an export.
+    /// A page of an export.
     Exported(Exported),
-    /// Of a request of a transaction.
+    /// The result of a [`TxnOp`].
     Txn(TxnAnswer),
-    /// Of a request for a range.
+    /// The result of a [`RangeOp`].
     Range(RangeAnswer),
 }
 
 impl Answer {
-    /// A page of keys and values, as a scan with this `detail` would have returned its rows.
+    /// Converts a page of keys and values into what a scan with the given `detail` would have returned.
     #[must_use]
     pub fn reduced_to(self, detail: ScanDetail) -> Answer {
         match (self, detail) {

@@ -1,4 +1,5 @@
-//! Questions between nodes about their disks: copies of damaged values, scrubs, and the damage that is known.
+//! Requests between nodes about their disks: fetching copies of corrupt values, running scrubs, and reporting known
+//! corruption.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -6,140 +7,143 @@ use serde::{Deserialize, Serialize};
 use super::{Leaderless, LockOwner};
 use crate::types::{ShardId, StoreId};
 
-/// A request to a store's node.
+/// A request to a store's node about the data on its disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DiskRequest {
-    /// The row of `key` with this hash, from a replica of `shard`.
+    /// Fetches the row of `key` with the given hash from a replica of `shard`, to repair a corrupt value.
     Copy {
-        /// The shard that has the key at the asking store.
+        /// The shard that contains the key on the requesting store.
         shard: ShardId,
-        /// The key.
+        /// The key of the corrupt value.
         key: Bytes,
-        /// The hash of key and row.
+        /// The expected hash of the key and the row.
         hash: u64,
-        /// The first bytes of the row, which have its version.
+        /// The first bytes of the row, which contain its version.
         start: Bytes,
     },
-    /// The node's [`DiskReport`].
+    /// Requests the node's [`DiskReport`].
     Report,
-    /// Begins a scrub at full speed, and answers with the report.
+    /// Starts a scrub at full speed. The response is the node's [`DiskReport`].
     Verify,
-    /// Gives up the values that are [`Fate::Lost`], and answers with the report.
+    /// Discards the values that are [`Fate::Lost`]. The response is the node's [`DiskReport`].
     Discard,
-    /// The hashes of all replicas.
+    /// Requests the state hashes of all replicas on the store.
     Hashes,
-    /// The rows that the store has kept of former replicas.
+    /// Lists the store's orphaned ranges, which are rows that it has kept from former replicas.
     Remnants,
-    /// A page of the write locks in the store's replicas. Since [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
+    /// Requests a page of the write locks in the store's replicas. Requires
+    /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     Locks {
         /// The first key of the page.
         from: Bytes,
     },
 }
 
-/// The answer to a [`DiskRequest`].
+/// The response to a [`DiskRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DiskReply {
-    /// The row that was asked for.
+    /// The requested row.
     Copy(Bytes),
-    /// The store has that row, and it is damaged there too.
+    /// The store has the requested row, but its copy is corrupt too.
     AlsoDamaged,
-    /// The store lacks that row.
+    /// The store does not have the requested row.
     NoCopy {
-        /// The index that its replica has applied; zero if it has none, and the highest if that was merged.
+        /// The applied index of the store's replica: zero if it has no replica, and `u64::MAX` if the replica was
+        /// merged into another shard.
         applied: u64,
-        /// Whether it has another row of that key. Stores may keep the same locked row in different forms.
+        /// Whether the store has a different row for the key. Stores may keep the same locked row in different
+        /// encodings.
         has_other: bool,
     },
     /// The state of the node's disk.
     Report(Box<DiskReport>),
-    /// For each replica with data.
+    /// The state hashes of each replica that has data.
     Hashes(Vec<ReplicaHashes>),
-    /// The first [`Leaderless::MAX`] remnants, by their keys.
+    /// The store's first [`Leaderless::MAX`] orphaned ranges, in key order.
     Remnants(Vec<Leaderless>),
-    /// The answer to [`DiskRequest::Locks`].
+    /// Response to [`DiskRequest::Locks`].
     Locks(LockPage),
 }
 
-/// Keys that transactions have locked for a write.
+/// A page of the keys on which transactions hold write locks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockPage {
-    /// Each key with its transaction, ascending.
+    /// The locked keys in ascending order, each with the transaction that holds the lock.
     pub locks: Vec<(Bytes, LockOwner)>,
-    /// The first key of the next page; `None` after the last one.
+    /// The first key of the next page, or `None` on the last page.
     pub next: Option<Bytes>,
 }
 
-/// Hashes of a replica's state, which are equal on all replicas of its shard at the same index.
+/// Hashes of a replica's state. All replicas of a shard must have the same hash at the same log index.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaHashes {
-    /// The shard.
+    /// The shard that the replica belongs to.
     pub shard: ShardId,
-    /// Recent indexes of its log, each with the hash after that entry.
+    /// Recent log indexes, each with the state hash after applying that entry.
     pub hashes: Vec<(u64, u64)>,
 }
 
-/// The writes for which a store's disk has no space. Ascending by their number.
+/// How full a store's disk is, ordered from least to most full.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Fullness {
-    /// It has space for all.
+    /// The disk has space for all writes.
     #[default]
     HasSpace,
-    /// Only its reserve is left, which is for deletions.
+    /// Only the disk reserve is left, which is kept for deletions.
     Full,
-    /// It drops all entries.
+    /// The disk is so full that the store drops all incoming raft entries.
     DropsEntries,
 }
 
-/// The prospect of a damaged value.
+/// The state of the attempt to repair a corrupt value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Fate {
-    /// A replica that may have a copy has not answered yet, or has yet to catch up.
+    /// A replica that may have a copy has not responded yet, or still has to catch up.
     Sought,
-    /// Another replica has replaced it. The log brings the newer row, or a snapshot does.
+    /// Another replica has already overwritten the value. The newer row will arrive through the raft log or a snapshot.
     Superseded,
-    /// All replicas have answered, and none has a copy.
+    /// All replicas have responded, and none has an intact copy.
     Lost,
-    /// It is lost, and an administrator has given it up.
+    /// The value is lost, and an administrator has discarded it.
     Discarded,
 }
 
-/// The state of a node's disk.
+/// A node's report on the state of its disk: lack of space, corruption and scrub progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskReport {
-    /// Its store.
+    /// The store on the reporting node.
     pub store: StoreId,
-    /// Whether the disk is so full that the store drops the entries of leaders.
+    /// Whether the disk is so full that the store drops the entries that leaders send.
     pub drops_entries: bool,
-    /// The number of damaged values that are not repaired.
+    /// The number of corrupt values that have not been repaired.
     pub damaged: u64,
-    /// The keys of the first ones, the lost ones first.
+    /// The keys and repair states of the first few corrupt values, with lost values first.
     pub keys: Vec<(Bytes, Fate)>,
-    /// The keys whose damaged values keep a replica from applying its log.
+    /// The replicas that cannot apply their log because of a corrupt value: the shard and the key of each.
     pub stalls: Vec<(ShardId, Bytes)>,
-    /// Values that were repaired since the node started.
+    /// The number of values repaired since the node started.
     pub repaired: u64,
-    /// The error that shows that a whole file is damaged, if there was one.
+    /// The error that revealed a corrupt file, if any.
     pub damaged_file: Option<String>,
-    /// The reason why the node has kept its damaged files, when it last wanted to give them up.
+    /// Why the node had to keep its corrupt files when it last tried to give them up.
     pub obstacle: Option<String>,
-    /// Whether the node is about to give its files up.
+    /// Whether the node is about to quarantine its files.
     pub is_leaving: bool,
-    /// Whether the data folder has damaged files that were set aside.
+    /// Whether the data directory contains corrupt files that were quarantined.
     pub has_files_aside: bool,
-    /// The scrub that [`DiskRequest::Verify`] has begun since the node started.
+    /// The progress of the scrub started by [`DiskRequest::Verify`], if there has been one since the node started.
     pub verification: Option<Verification>,
 }
 
-/// The progress of a scrub at full speed.
+/// The progress of a full-speed scrub.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Verification {
-    /// Bytes of keys and values that were read.
+    /// The size of the keys and values read so far, in bytes.
     pub bytes_read: u64,
-    /// Bytes of all keys and values when it began.
+    /// The size of all keys and values when the scrub started, in bytes.
     pub bytes_total: u64,
-    /// Whether all is read.
+    /// Whether the scrub has read everything.
     pub is_done: bool,
-    /// The shards whose rows here are not those that their replica has counted. These replicas are quarantined.
+    /// The shards whose stored rows do not match the local replica's shard stats. These replicas are quarantined.
     pub miscounted: Vec<ShardId>,
 }

@@ -1,27 +1,29 @@
-//! The changes of a value. Shards compute them, and so do Redis transactions, on values that they have read.
+//! Edits to a single value. Shards apply them, and Redis transactions also apply them to values that they have read.
 //!
-//! A new command on one key is a variant at the end of [`Edit`]. Requests, the log and results carry it as they are.
+//! To add a single-key command, append a variant to [`Edit`]. Requests, log entries and results carry it without
+//! further changes.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// A change that may depend on the old value.
+/// A change to a key's value, which may depend on the old value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Edit {
-    /// Leave the value as it is.
+    /// Leaves the value unchanged.
     Keep,
-    /// Write this value.
+    /// Replaces the value.
     Put(#[serde(deserialize_with = "super::shared::bytes")] Bytes),
-    /// Remove the key; fine where it is missing.
+    /// Deletes the key. Succeeds even if the key does not exist.
     Remove,
-    /// Add this at the end. A missing key counts as an empty value. The number is the new length.
+    /// Appends these bytes, treating a missing key as an empty value. The numeric result is the new length.
     Append(Bytes),
-    /// Add this to the value, which must be a decimal number. A missing key counts as zero. The number is the sum.
+    /// Adds this amount to the value, which must be a decimal integer. A missing key counts as zero. The numeric result
+    /// is the sum.
     Add(i64),
 }
 
 impl Edit {
-    /// The bytes of the value that it has.
+    /// Returns the size of the value that the edit carries, in bytes.
     pub fn bytes(&self) -> usize {
         match self {
             Edit::Put(value) | Edit::Append(value) => value.len(),
@@ -29,7 +31,7 @@ impl Edit {
         }
     }
 
-    /// Whether the new value may have all bytes of a long old one.
+    /// Returns whether the new value may include the whole old value, however large that is.
     pub fn copies_old(&self) -> bool {
         match self {
             Edit::Keep | Edit::Append(_) => true,
@@ -37,7 +39,8 @@ impl Edit {
         }
     }
 
-    /// The value after the change, and a number for the answer. The error says why `old` does not fit.
+    /// Applies the edit to `old`, and returns the new value and the numeric result for the response. Fails if an append
+    /// exceeds `bytes_max`, or if an addition overflows or `old` is not an integer.
     pub fn result(self, old: Option<&Bytes>, bytes_max: u64) -> Result<(Option<Bytes>, i64), String> {
         match self {
             Edit::Keep => Ok((old.cloned(), 0)),
@@ -61,7 +64,7 @@ impl Edit {
     }
 }
 
-/// The number that is written as these digits. Other spellings, such as `+1` and `01`, are none.
+/// Parses a decimal integer in canonical form. Returns `None` for other spellings, such as `+1` and `01`.
 pub fn number(digits: &[u8]) -> Option<i64> {
     let number: i64 = str::from_utf8(digits).ok()?.parse().ok()?;
     (number.to_string().as_bytes() == digits).then_some(number)

@@ -1,11 +1,12 @@
-//! The encodings of requests and replies. Earlier builds added a form for each new kind of read and write. Those forms
-//! are in logs and in messages, so they are converted here, and no other code tells them apart.
+//! The wire formats of shard requests and replies. Earlier builds added a separate format, called a *form*, for each
+//! new kind of read and write. Raft logs and messages still use those forms, so this module converts them, and no other
+//! code has to distinguish them.
 //!
 //! Invariants:
-//! - a request is encoded in the shortest form that expresses it, and a reply in the form of its detail;
-//! - a decoded request asks for all the detail of its form. So it is encoded in that form again, in a log or by a node
-//!   that forwards it, and its sender gets the form of reply that it expects;
-//! - encoding borrows, and decoding moves: neither copies a key or a value.
+//! - a request is encoded in the shortest form that can express it, and a reply in the form for its level of detail;
+//! - a decoded request has the highest level of detail that its form supports. A raft log or a relaying node therefore
+//!   re-encodes it in the same form, and the sender receives the form of reply that it expects;
+//! - encoding borrows and decoding moves, so neither copies a key or a value.
 
 use std::borrow::Cow::{self, Borrowed};
 
@@ -23,49 +24,49 @@ type Key<'a> = Cow<'a, Bytes>;
 type Value<'a> = Cow<'a, Bytes>;
 type Rows<'a> = Cow<'a, [(Bytes, Bytes)]>;
 
-/// The two edits that all forms of a write know.
+/// A put or a delete: the two edits that can be expressed without the [`Update`] form.
 #[derive(Serialize, Deserialize)]
 enum Change<'a> {
     Put(Value<'a>),
     Remove,
 }
 
-/// The form of a plain write of a value.
+/// The encoding of an unconditional put.
 #[derive(Serialize, Deserialize)]
 pub struct Set<'a>(Key<'a>, Value<'a>);
 
-/// The form of a plain removal.
+/// The encoding of an unconditional delete.
 #[derive(Serialize, Deserialize)]
 pub struct Delete<'a>(Key<'a>);
 
-/// The form of a write with a condition.
+/// The encoding of a conditional put or delete.
 #[derive(Serialize, Deserialize)]
 pub struct Conditional<'a>(Key<'a>, When, Change<'a>);
 
-/// The form of any write without an id. The flag asks for the old value.
+/// The most general encoding of a write without an id. The flag requests the old value.
 #[derive(Serialize, Deserialize)]
 pub struct Update<'a>(Key<'a>, When, Cow<'a, Edit>, Ttl, bool);
 
-/// The form of a write with an id.
+/// The encoding of a put or delete with an id that deduplicates retries.
 #[derive(Serialize, Deserialize)]
 pub struct Once<'a>(Key<'a>, When, Change<'a>, Ttl, WriteId);
 
-/// A write in one of its forms. Requests and log entries share them.
+/// A write in one of its encodings, which are shared by requests and raft log entries.
 pub enum Form<'a> {
-    /// See [`Set`].
+    /// An unconditional put.
     Set(Set<'a>),
-    /// See [`Delete`].
+    /// An unconditional delete.
     Delete(Delete<'a>),
-    /// See [`Conditional`].
+    /// A conditional put or delete.
     Conditional(Conditional<'a>),
-    /// See [`Update`].
+    /// Any write without an id.
     Update(Update<'a>),
-    /// See [`Once`].
+    /// A put or delete with an id that deduplicates retries.
     Once(Once<'a>),
 }
 
 impl Form<'_> {
-    /// The shortest form that expresses `write`.
+    /// Returns the shortest form that can express `write`.
     #[inline]
     pub fn of(write: &Write) -> Form<'_> {
         let Write { ref key, when, ref edit, ttl, id, detail } = *write;
@@ -82,7 +83,7 @@ impl Form<'_> {
         }
     }
 
-    /// The write that it expresses.
+    /// Converts the form back into a [`Write`].
     #[inline]
     pub fn into_write(self) -> Write {
         let plain = |key: Key, edit| Write::plain(key.into_owned(), edit);
@@ -121,22 +122,26 @@ impl Change<'_> {
 }
 
 impl Write {
-    /// This write with the id of one that a client calls `name`. Under the same name another change is another write.
+    /// Returns this write with an id derived from the client's `name` and from the change itself. A different change
+    /// with the same name therefore counts as a different write.
     ///
-    /// It panics unless the write is a put or a removal without the old value: a key remembers no more for a copy.
+    /// Panics unless the write is a put or a delete that does not request the old value, because a key stores too
+    /// little about a write to reproduce other results for a retry.
     pub fn once(self, name: &[u8]) -> Write {
-        // A copy may come through a node of another build, which must find the same id.
+        // A retry may arrive through a node that runs a different build, so every build must compute the same hash.
         let hash = xxh3_128(&encode(&(name, self.when, self.change_with_id(), self.ttl)));
         Write { id: Some(WriteId::named(hash.to_be_bytes())), ..self }
     }
 
-    /// As [`Self::once`], and the key refuses another change under the same name.
+    /// Returns this write with an id like [`Self::once`], but makes the shard reject a different change that reuses
+    /// `name`.
     pub fn with_idempotency_key(self, name: &[u8]) -> Write {
         let write = self.once(name);
         Write { id: write.id.map(|id| id.with_name(name)), ..write }
     }
 
-    /// As [`Self::once`], for a write at this place in a client session.
+    /// Returns this write with an id derived from its position in a client session. Panics in the same cases as
+    /// [`Self::once`].
     pub fn in_session(self, sequence: Sequence) -> Write {
         let id = WriteId::in_session(sequence, &(&self.key, self.when, self.change_with_id(), self.ttl));
         Write { id: Some(id), ..self }
@@ -148,7 +153,7 @@ impl Write {
     }
 }
 
-/// An [`Op`] on the wire. The place of a variant is its tag.
+/// The wire format of an [`Op`]. postcard encodes variants by position, so their order must not change.
 #[derive(Serialize, Deserialize)]
 enum OpForm<'a> {
     Get(Key<'a>),
@@ -170,13 +175,14 @@ enum OpForm<'a> {
     Presplit(Key<'a>),
     Size(Cow<'a, KeyRange>, u32, u32),
     ReverseScan(Cow<'a, KeyRange>, u32, u32, ScanDetail),
-    /// The flag says that the scan descends.
+    /// A scan whose page can later be checked for changes. The flag is set for a descending scan.
     Part(Cow<'a, KeyRange>, u32, u32, ScanDetail, bool),
     ScanTimed(Cow<'a, KeyRange>, u32, u32),
 }
 
 impl Op {
-    /// The first version of a cluster whose nodes know its encoding, from [`ClusterVersion::OLDEST`] on.
+    /// Returns the first cluster version in which all nodes can decode the operation, or [`ClusterVersion::OLDEST`] if
+    /// that is later.
     #[inline]
     pub fn since(&self) -> ClusterVersion {
         match OpForm::of(self) {
@@ -297,11 +303,11 @@ impl<'de> Deserialize<'de> for Op {
     }
 }
 
-/// A page of an export: its rows, the end of its shard, and the next page.
+/// The encoding of an export page: the rows, the shard's end key, and the start key and view for the next page.
 #[derive(Serialize, Deserialize)]
 struct Page<'a>(Rows<'a>, Key<'a>, Cow<'a, Option<(Bytes, HeldView)>>);
 
-/// A [`DataReply`] on the wire. The place of a variant is its tag.
+/// The wire format of a [`DataReply`]. postcard encodes variants by position, so their order must not change.
 #[derive(Serialize, Deserialize)]
 enum ReplyForm<'a> {
     Value(Option<Value<'a>>),
@@ -310,18 +316,18 @@ enum ReplyForm<'a> {
     Written,
     Refused(Cow<'a, Refusal>),
     Unknown(Cow<'a, str>),
-    /// The version and the value.
+    /// The version and the value of a key that was read.
     Versioned(Option<(u64, Value<'a>)>),
     Judged(Judged),
-    /// The version, the milliseconds that are left, and the value.
+    /// The version, the remaining TTL in milliseconds, and the value of a key that was read.
     Timed(Option<(u64, Option<u64>, Value<'a>)>),
-    /// With the old value and the number.
+    /// The result of a write, with the old value and the numeric result of the edit.
     Updated(Judged, Cow<'a, Option<Bytes>>, i64),
     ExportedTimed(Page<'a>, Cow<'a, [(usize, u64)]>),
     Txn(Cow<'a, TxnAnswer>),
     Range(Cow<'a, RangeAnswer>),
     Counted(u64, Cow<'a, Option<Bytes>>),
-    /// With the Unix time of the shard.
+    /// The result of a transaction operation, with the shard's Unix time in milliseconds.
     TxnAt(Cow<'a, TxnAnswer>, u64),
     ExportedStamped(Page<'a>, Cow<'a, [(usize, u64)]>, u64),
 }
@@ -424,7 +430,7 @@ impl<'de> Deserialize<'de> for DataReply {
     }
 }
 
-/// The bytes are those that the releases send and expect, after the version byte.
+/// Checks the encodings against the bytes that released builds send and expect after the version byte.
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,4 +1,4 @@
-//! Requests that go through a third node, because the link to their receiver is cut.
+//! Requests that are relayed through a third node because the direct link to the receiver is down.
 
 use std::time::Duration;
 
@@ -6,30 +6,30 @@ use serde::{Deserialize, Serialize};
 
 use super::{DataRequest, EtcdMessage, Poll, ProphetRequest};
 
-/// A request that a node is asked to send on. It does so once, directly, and only to an address that it knows itself.
+/// A request for a node to relay. The node sends it only once, directly, and only to an address that it already knows.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Forward {
-    /// The client address of a store, or the `rpc_address` of a member of Prophet.
+    /// The destination: the client address of a store, or the `rpc_address` of a Prophet member.
     pub address: String,
-    /// The time for which the forwarding node waits for the answer.
+    /// How long the relaying node waits for the response.
     pub patience: Duration,
-    /// The request.
+    /// The request to relay.
     pub request: Forwarded,
 }
 
-/// The requests that can be forwarded. A forwarded request is not among them, so none goes in circles.
+/// The requests that can be relayed. A [`Forward`] cannot itself be relayed, which rules out loops.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Forwarded {
-    /// See [`super::Request::Ping`].
+    /// A relayed [`super::Request::Ping`].
     Ping,
-    /// See [`super::Request::Data`].
+    /// A relayed [`super::Request::Data`].
     Data(DataRequest),
-    /// See [`super::Request::Prophet`].
+    /// A relayed [`super::Request::Prophet`].
     Prophet(ProphetRequest),
-    /// See [`super::Request::Poll`].
+    /// A relayed [`super::Request::Poll`].
     Poll(Box<Poll>),
-    /// See [`super::Request::KnowsIssuer`].
+    /// A relayed [`super::Request::KnowsIssuer`].
     KnowsIssuer(u64),
-    /// See [`super::Request::Etcd`].
+    /// A relayed [`super::Request::Etcd`].
     Etcd(EtcdMessage),
 }

@@ -1,10 +1,11 @@
-//! The last word of a node that stops, on a connection for requests.
+//! The final message that a stopping node sends on a request connection.
 
 use serde::{Deserialize, Serialize};
 
-/// Names the last envelope that a stopping node has taken.
+/// Identifies the last envelope that a stopping node accepted, so that the peer knows that later requests had no
+/// effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Goodbye {
-    /// The number of that envelope.
+    /// The sequence number of the last accepted envelope.
     pub last_taken: u64,
 }

@@ -1,4 +1,4 @@
-//! The health of a cluster in words for administrators, and Prophet's part in judging it.
+//! Cluster health as reported to administrators, and the input that Prophet contributes to the diagnosis.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::{
     types::{ReplicaId, ShardId, ShardRoute},
 };
 
-/// The urgency of a [`Problem`], the most urgent first.
+/// The urgency of a [`Problem`], ordered from most to least urgent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Severity {
@@ -22,37 +22,37 @@ pub enum Severity {
     Notice,
 }
 
-/// The kind of a [`Problem`]. Programs see its name, so a variant keeps its name and its meaning.
+/// The kind of a [`Problem`]. Client programs see the variant names, so neither a name nor its meaning may change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, strum::IntoStaticStr, strum::VariantNames)]
 #[strum(serialize_all = "kebab-case")]
 pub enum ProblemCode {
-    /// Too few replicas of some shards are in service to read or write them.
+    /// Some shards have too few replicas in service to be read or written.
     ShardsUnavailable,
     /// Some shards have no leader.
     ShardsLeaderless,
-    /// Some shards have too few replicas, although no store with a replica is missing.
+    /// Some shards are under-replicated, although all stores that hold their replicas are present.
     FewReplicas,
-    /// Some shards have too few replicas, since stores are missing or behind.
+    /// Some shards are under-replicated because stores are missing or lagging.
     ReplicasMissing,
-    /// Prophet's leader is new, and waits for heartbeats.
+    /// Prophet has a new leader, which is still waiting for heartbeats.
     ProphetNew,
-    /// Prophet has no leader that answers.
+    /// Prophet has no leader that responds.
     NoProphet,
-    /// A node does not answer.
+    /// A node does not respond.
     NodeSilent,
-    /// A node runs with another data folder, and its old store still has replicas.
+    /// A node is running with a new data directory, while replicas are still assigned to its old store.
     NodeReplaced,
-    /// A node ignores another one, whose data folder is an old copy, was given up, or is of another history.
+    /// A node ignores a peer whose data directory is a stale copy, was declared lost, or has a diverging history.
     FolderIgnored,
-    /// The node was started with `restored`, and waits for the other nodes or for an administrator.
+    /// The node was started with the `restored` setting, and is waiting for the other nodes or for an administrator.
     RestoreWaits,
-    /// A member of Prophet does not answer.
+    /// A member of Prophet does not respond.
     MemberSilent,
-    /// A member of Prophet does not follow its leader.
+    /// A member of Prophet is not following Prophet's leader.
     MemberApart,
-    /// A member of Prophet has no vote yet.
+    /// A member of Prophet is still a learner.
     MemberJoining,
-    /// One node cannot reach or hear another one.
+    /// A node cannot reach another node, or receives no messages from it.
     LinkBroken,
     /// The cluster depends on a single node.
     SinglePoint,
@@ -64,109 +64,109 @@ pub enum ProblemCode {
     Draining,
     /// A store is slow.
     SlowStore,
-    /// No replica has a sound copy of some values.
+    /// No replica has an intact copy of some values.
     ValuesLost,
-    /// Values are damaged on one disk.
+    /// Some values are corrupt on one disk.
     ValuesDamaged,
-    /// A file is damaged.
+    /// A file is corrupt.
     FileDamaged,
-    /// A node has set damaged files aside.
+    /// A node has quarantined corrupt files.
     FilesAside,
-    /// Damage was found and repaired.
+    /// Corruption was found and repaired.
     DamageRepaired,
-    /// A certificate ends soon, or has ended.
+    /// A TLS certificate expires soon or has expired.
     Certificate,
-    /// A new cluster takes no writes yet.
+    /// A new cluster does not accept writes yet.
     NoWritesYet,
-    /// A node shuts down.
+    /// A node is shutting down.
     Stopping,
-    /// A data folder does not survive a restart.
+    /// A data directory will not survive a restart.
     VolatileData,
     /// Some peers belong to other clusters.
     OtherClusters,
     /// A setting or the configuration of a node is probably wrong.
     Configuration,
-    /// A node refuses public addresses, since it has no certificates.
+    /// A node rejects public addresses because it has no certificates.
     ProtectedMode,
-    /// The replicas are not spread over zones as the labels ask.
+    /// The replicas are not spread across zones as the labels require.
     Zones,
-    /// Transactions have locked keys for too long.
+    /// Transactions have held locks for too long.
     LongLocks,
-    /// One key gets most requests of its shard.
+    /// One key receives most of its shard's requests.
     HotKey,
-    /// An upgrade waits for nodes with an older build.
+    /// An upgrade is waiting for nodes that run an older build.
     UpgradeWaits,
-    /// An upgrade is held open.
+    /// An upgrade is on hold, so the cluster version is not raised yet.
     UpgradeHeld,
-    /// A store keeps rows of a former replica, and no shard serves their keys.
+    /// A store has an orphaned range: it keeps the rows of a former replica, and no shard serves their keys.
     RowsKept,
-    /// Any other problem that Prophet has found by heartbeats. It sends only the texts.
+    /// Any other problem that Prophet has detected from heartbeats. Prophet sends only the messages, without a code.
     #[default]
     Other,
 }
 
-/// A problem of a cluster.
+/// A problem found by the cluster health check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct Problem {
-    /// Its kind. It does not travel between nodes, since releases have no field for it.
+    /// The kind of problem. Not sent between nodes, because released builds have no field for it.
     #[serde(skip)]
     pub code: ProblemCode,
-    /// Its urgency.
+    /// The urgency of the problem.
     pub severity: Severity,
-    /// The trouble.
+    /// A description of what is wrong.
     pub what: String,
-    /// Milliseconds since it began, if that is known.
+    /// Milliseconds since the problem began, if known.
     pub since_ms: Option<u64>,
-    /// The work that is being done on it.
+    /// A description of what the cluster is already doing about the problem.
     pub under_way: String,
-    /// The task of an administrator; empty if there is none.
+    /// What an administrator should do, or empty if no action is needed.
     pub remedy: String,
 }
 
-/// The health of a cluster.
+/// A summary of the cluster's health.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct Health {
-    /// Stores in use that answer.
+    /// The number of stores that are in use and respond.
     pub stores: usize,
-    /// Stores that do not answer, without removed ones.
+    /// The number of stores that do not respond, excluding removed stores.
     pub stores_silent: usize,
-    /// Shards.
+    /// The total number of shards.
     pub shards: usize,
-    /// Shards with too few replicas in service to be read or written.
+    /// The number of shards with too few replicas in service to be read or written.
     pub shards_unavailable: usize,
-    /// Other shards without a leader.
+    /// The number of shards without a leader, excluding unavailable shards.
     pub shards_leaderless: usize,
-    /// Other shards with fewer replicas in service than wanted.
+    /// The number of under-replicated shards, excluding unavailable and leaderless shards.
     pub shards_short: usize,
-    /// Replicas that each shard should have; zero if that is not known.
+    /// The configured number of replicas per shard, or zero if unknown.
     pub replicas: usize,
-    /// The problems, the most urgent first.
+    /// The problems found, most urgent first.
     pub problems: Vec<Problem>,
 }
 
 impl Health {
-    /// Whether there is no problem but notices.
+    /// Returns whether the cluster has no problem more severe than a notice.
     pub fn is_healthy(&self) -> bool {
         self.problems.iter().all(|problem| problem.severity == Severity::Notice)
     }
 }
 
-/// The part of a diagnosis that Prophet's leader knows.
+/// The state of the cluster as seen by Prophet's leader, which is one input to the health diagnosis.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Oversight {
-    /// All shards.
+    /// The routes of all shards.
     pub routes: Vec<ShardRoute>,
-    /// All stores.
+    /// All stores in the cluster.
     pub stores: Vec<StoreInfo>,
     /// All Prophet members.
     pub members: Vec<MemberInfo>,
-    /// The members that the leader misses, and for how long.
+    /// The Prophet members that the leader has lost contact with, each with the time since the last contact.
     pub silent_members: Vec<(ReplicaId, Duration)>,
     /// The settings of the cluster.
     pub settings: ClusterSettings,
-    /// The number of repairs under way; `None` while the leader is new and waits for heartbeats.
+    /// The number of repairs in progress, or `None` while a new leader is still waiting for heartbeats.
     pub repairs: Option<u64>,
     /// The first shard that cannot be repaired, with the reason.
     pub blocked: Option<(ShardId, String)>,

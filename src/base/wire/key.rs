@@ -1,37 +1,38 @@
-//! The one read and the one write of a key, and their results.
+//! Reads and writes of a single key, and their results.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{Edit, WriteId};
 
-/// A value: any bytes.
+/// The value of a key: arbitrary bytes.
 pub type Value = Bytes;
 
 /// A value with its version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Versioned {
-    /// Grows with each write to the key, also over deletes.
+    /// The key's version, which increases with each write, even across deletes.
     pub version: u64,
-    /// The value.
+    /// The value at this version.
     pub value: Value,
 }
 
-/// The condition of a write. It is judged when the write is applied.
+/// The precondition of a write, which is evaluated when the write is applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum When {
-    /// None.
+    /// Write unconditionally.
     Always,
-    /// The key is missing.
+    /// Write only if the key does not exist.
     Absent,
-    /// The key is there.
+    /// Write only if the key exists.
     Present,
-    /// The key is there, and its value has this version.
+    /// Write only if the key exists and has this version.
     Version(u64),
 }
 
 impl When {
-    /// Whether it holds for a key with this version; `None` where the key is missing.
+    /// Returns whether the condition holds for a key with this `version`, where `None` means that the key does not
+    /// exist.
     pub fn holds(self, version: Option<u64>) -> bool {
         match self {
             When::Always => true,
@@ -42,29 +43,30 @@ impl When {
     }
 }
 
-/// How long a key stays after a write.
+/// The effect of a write on the key's time to live.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Ttl {
-    /// As long as without the write.
+    /// The key keeps its current TTL, if any.
     Keep,
-    /// Until it is removed.
+    /// The key never expires.
     Forever,
-    /// So many milliseconds.
+    /// The key expires after this many milliseconds.
     Millis(u64),
-    /// So many milliseconds, which a client has named by their end.
+    /// The key expires at an absolute time specified by the client.
     Until {
-        /// Their number. It alone decides when the key goes.
+        /// The remaining time in milliseconds. Only this field determines when the key expires.
         millis: u64,
-        /// The Unix time in milliseconds that the client has named. The key keeps it for clients that ask.
+        /// The expiry that the client specified, as Unix time in milliseconds. Stored with the key only to be reported
+        /// back to clients.
         unix_end: u64,
     },
 }
 
 impl Ttl {
-    /// Milliseconds of the longest TTL, 1,000 years.
+    /// The maximum TTL in milliseconds: 1,000 years.
     pub const MILLIS_MAX: u64 = 1000 * 366 * 24 * 3_600_000;
 
-    /// Its length, if it begins one.
+    /// Returns the duration in milliseconds, if the write sets a new TTL.
     pub fn millis(self) -> Option<u64> {
         match self {
             Ttl::Millis(millis) | Ttl::Until { millis, .. } => Some(millis),
@@ -72,12 +74,12 @@ impl Ttl {
         }
     }
 
-    /// The expiry of a key after a write at this time of its shard.
+    /// Returns the key's expiry after a write at the shard time `time`, given its expiry `before` the write.
     pub fn expiry(self, before: Option<u64>, time: u64) -> Option<u64> {
         if self == Ttl::Keep { before } else { self.millis().map(|millis| time.saturating_add(millis)) }
     }
 
-    /// The end that a client has named for a key, after a write.
+    /// Returns the key's client-specified absolute expiry after a write, given the one `before` the write.
     pub fn named_end(self, before: Option<u64>) -> Option<u64> {
         match self {
             Ttl::Keep => before,
@@ -90,97 +92,98 @@ impl Ttl {
 /// A linearizable read of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Read {
-    /// The key.
+    /// The key to read.
     pub key: Bytes,
     /// The fields of [`Found`] that the sender needs.
     pub detail: ReadDetail,
 }
 
-/// The fields of [`Found`] that are filled in. Each level includes those before it.
+/// Selects the fields of [`Found`] that are filled in. Each level includes the previous ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ReadDetail {
-    /// The value.
+    /// Only the value.
     Value,
-    /// The version.
+    /// The value and its version.
     Version,
-    /// The rest of the TTL.
+    /// The value, its version and the remaining TTL.
     Ttl,
 }
 
 /// A write of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Write {
-    /// The key.
+    /// The key to write.
     pub key: Bytes,
-    /// The condition.
+    /// The precondition of the write.
     pub when: When,
-    /// The change of the value.
+    /// The change to the value.
     pub edit: Edit,
     /// The key's TTL after the write.
     pub ttl: Ttl,
-    /// With an id, copies of the write change nothing. [`Write::once`] sets it.
+    /// The id that deduplicates retries of the write, if any. Set by [`Write::once`].
     pub id: Option<WriteId>,
     /// The fields of [`Written`] that the sender needs.
     pub detail: WriteDetail,
 }
 
-/// The fields of [`Written`] that are filled in. Each level includes those before it.
+/// Selects the fields of [`Written`] that are filled in. Each level includes the previous ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WriteDetail {
-    /// Whether the write is done.
+    /// Only whether the write was applied.
     Done,
-    /// The version.
+    /// Adds the key's version.
     Version,
-    /// The number of the edit.
+    /// Adds the numeric result of the edit, such as the sum of an addition.
     Number,
-    /// The old value.
+    /// Adds the key's old value.
     OldValue,
 }
 
 impl Write {
-    /// A write without a condition, a TTL or an id, whose sender needs no detail.
+    /// Creates a write without a condition, TTL or id, which requests no details in the result.
     pub fn plain(key: Bytes, edit: Edit) -> Write {
         Write { key, when: When::Always, edit, ttl: Ttl::Forever, id: None, detail: WriteDetail::Done }
     }
 
-    /// Its kind, for metrics and logs.
+    /// Returns the name of the operation, for metrics and logs.
     pub fn name(&self) -> &'static str {
         if matches!(self.edit, Edit::Remove) { "delete" } else { "set" }
     }
 
-    /// Whether its effect and its answer are the same for any old value.
+    /// Returns whether this is a blind write, whose effect and result do not depend on the old value.
     pub fn is_blind(&self) -> bool {
         let is_plain = self.when == When::Always && self.ttl != Ttl::Keep && self.id.is_none();
         is_plain && self.detail < WriteDetail::OldValue && matches!(self.edit, Edit::Put(_) | Edit::Remove)
     }
 
-    /// Whether the write needs the time of its shard: to begin a TTL, or to forget its id later.
+    /// Returns whether the write needs the shard's time, either to start a TTL or to expire its id later.
     pub fn needs_time(&self) -> bool {
         self.id.is_some() || self.ttl.millis().is_some()
     }
 }
 
-/// The result of a [`Read`]. Fields beyond its detail are zero or `None`.
+/// The result of a [`Read`] of an existing key. Fields beyond the requested [`ReadDetail`] are zero or `None`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Found {
-    /// The value.
+    /// The key's value.
     pub value: Value,
-    /// See [`Versioned::version`].
+    /// The key's version, as in [`Versioned::version`].
     pub version: u64,
-    /// Milliseconds until the key is removed, if it has a TTL; at least one.
+    /// The remaining TTL in milliseconds, if the key has one. Never zero.
     pub millis_left: Option<u64>,
 }
 
-/// The result of a [`Write`]. Fields beyond its detail are zero or `None`.
+/// The result of a [`Write`]. Fields beyond the requested [`WriteDetail`] are zero or `None`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Written {
     /// Whether the condition held, and the version of the key.
     pub judged: Judged,
-    /// The number of [`Edit::result`].
+    /// The numeric result of the edit, as returned by [`Edit::result`].
     pub number: i64,
-    /// The value before, if the key was there.
+    /// The value before the write, if the key existed.
     pub old: Option<Value>,
-    /// The fields that are filled in. It selects the encoding, so callers rely on the detail that they asked for.
+    /// The level of detail that is filled in. This field selects the encoding, so callers should rely on the level that
+    /// they requested instead.
     pub detail: WriteDetail,
 }
 
@@ -190,20 +193,20 @@ impl Written {
         Written { judged: Judged { is_done: true, version: None }, number: 0, old: None, detail: WriteDetail::Done };
 }
 
-/// The result of a write with a condition.
+/// The result of a conditional write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Judged {
     /// Whether the condition held, and the change was made.
     pub is_done: bool,
-    /// The version of the key from then on; `None` where it is missing.
+    /// The key's version after the write, or `None` if the key does not exist.
     pub version: Option<u64>,
 }
 
-/// An entry among the recent writes that the row of a key remembers.
+/// An entry in the list of recent writes that a key's row keeps to deduplicate retries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RecentWrite {
-    /// A write with this id had this result.
+    /// The id of a write, and its result.
     Id(WriteId, Judged),
-    /// One of the key's [buckets](WriteId::bucket) has got a write.
+    /// A marker that a write was recorded in one of the key's overflow [buckets](WriteId::bucket).
     Spill,
 }

@@ -1,5 +1,5 @@
-//! The knowledge that nodes have of their cluster. When most members of Prophet are lost, the one that goes on may have
-//! missed any number of decisions, and gets them back from the nodes that are left.
+//! The cluster metadata that each node keeps a copy of. If Prophet loses its quorum, the surviving member may have
+//! missed any number of decisions, and recovers them from the remaining nodes.
 
 use std::collections::BTreeMap;
 
@@ -11,12 +11,13 @@ use crate::{
     types::{ClusterVersion, Shard, StoreId, User, newest},
 };
 
-/// The decisions of administrators, which no heartbeat brings back. Each node has them on its disk.
+/// The decisions of administrators, which Prophet cannot rebuild from heartbeats. Every node therefore persists a copy.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Policy {
-    /// Prophet's next id at that time. Each change takes an id, so a policy with a higher stamp is never older.
+    /// The version of the policy: the value of Prophet's id counter at the time. Each change consumes an id, so a
+    /// policy with a higher stamp is never older.
     pub stamp: u64,
-    /// All users, by name.
+    /// All users, sorted by name.
     pub users: Vec<User>,
     /// The settings of the cluster.
     pub settings: ClusterSettings,
@@ -24,33 +25,33 @@ pub struct Policy {
     pub draining: Vec<StoreId>,
 }
 
-/// The cluster as some nodes know it.
+/// The cluster metadata that one or more nodes know.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Knowledge {
-    /// The stores.
+    /// The known stores.
     pub stores: Vec<StoreInfo>,
-    /// Descriptors of shards. Old ones may overlap newer ones.
+    /// The known shard descriptors. Stale descriptors may overlap newer ones.
     pub shards: Vec<Shard>,
-    /// Prophet's members. Some may have been removed since.
+    /// The known members of Prophet. Some may have been removed in the meantime.
     pub members: Vec<MemberInfo>,
-    /// The version of the cluster.
+    /// The highest known cluster version.
     pub version: ClusterVersion,
-    /// `None` if none of these nodes has one yet.
+    /// The newest known policy, or `None` if none of the nodes has one yet.
     pub policy: Option<Policy>,
 }
 
 impl Knowledge {
-    /// The stamp of the policy; zero without one.
+    /// Returns the stamp of the policy, or zero if there is no policy.
     pub fn stamp(&self) -> u64 {
         self.policy.as_ref().map_or(0, |policy| policy.stamp)
     }
 
-    /// Takes over all that is newer in `other`.
+    /// Merges `other` into `self`, keeping the newer version of each item.
     pub fn merge(&mut self, other: Knowledge) {
         if other.stamp() > self.stamp() {
             self.policy = other.policy;
         }
-        // A later member has a higher id, and begins as a learner.
+        // Find the newer member list: a member added later has a higher id, and starts as a learner before it votes.
         let last = |members: &[MemberInfo]| {
             (members.iter().map(|member| member.id).max(), members.iter().filter(|member| member.voter).count())
         };
@@ -59,7 +60,7 @@ impl Knowledge {
         }
         self.version = self.version.max(other.version);
         self.shards = newest(self.shards.iter().chain(&other.shards)).into_iter().cloned().collect();
-        // No store returns from these states, in this order.
+        // Order records by age. A store never leaves the removed state, and leaves the lost state only to be removed.
         let age = |store: &StoreInfo| (store.state == StoreState::Removed, store.state.is_gone(), store.incarnation);
         let mut all: Vec<_> = std::mem::take(&mut self.stores).into_iter().chain(other.stores).collect();
         all.sort_by_key(age);
@@ -68,13 +69,13 @@ impl Knowledge {
     }
 }
 
-/// The answer to [`Request::Inventory`](super::Request::Inventory).
+/// The response to [`Request::Inventory`](super::Request::Inventory): the replicas and metadata that a node holds.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Inventory {
-    /// The node's store; none before it runs.
+    /// The node's store, or zero if the store is not running yet.
     pub store: StoreId,
-    /// The descriptors of its replicas that have data.
+    /// The shard descriptors of the store's replicas that have data.
     pub replicas: Vec<Shard>,
-    /// All else that it has heard.
+    /// The remaining cluster metadata that the node has learned.
     pub knowledge: Knowledge,
 }

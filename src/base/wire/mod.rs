@@ -1,10 +1,10 @@
-//! Messages between nodes. An [`Envelope`] carries one [`Body`] with the identity of its sender. It is encoded as a
-//! version byte and postcard. How an envelope travels is the network's affair.
+//! The messages that nodes exchange. An [`Envelope`] carries one [`Body`] and the identity of its sender, and is
+//! encoded as a version byte followed by postcard. Transport is left to the network layer.
 //!
 //! Invariants:
-//! - an envelope of another version is refused;
-//! - an answer says whether a write happened: [`DataReply::Refused`] means "it did not", [`DataReply::Unknown`] means
-//!   "it may have".
+//! - an envelope with a different version byte is rejected;
+//! - a response states whether a write took effect: [`DataReply::Refused`] means that it did not, and
+//!   [`DataReply::Unknown`] means that it may have.
 
 mod activity;
 mod checkup;
@@ -83,122 +83,126 @@ use crate::types::{
     CallId, Epoch, FolderVersion, Incarnation, KeyRange, NodeToken, Peer, ReplicaId, ShardId, ShardRoute, StoreId,
 };
 
-/// A message and its sender. The network adds the sender's fields.
+/// A message together with the identity of its sender. The network layer fills in the sender's fields.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Envelope {
-    /// The sender's data folder.
+    /// The token that identifies the sender's data directory.
     pub from: NodeToken,
-    /// The sender's store, once it has one.
+    /// The sender's store id, or zero if the sender has not registered a store yet.
     pub from_store: StoreId,
-    /// The sender's incarnation.
+    /// The sender's incarnation, which changes with each start of the node.
     pub from_incarnation: Incarnation,
-    /// The receiver's incarnation, as the sender knows it. A receiver in another one refuses the envelope, so that no
-    /// request is proposed after a restart.
+    /// The receiver's incarnation, as known to the sender. A receiver with a different incarnation rejects the
+    /// envelope, so that a request sent before a restart is never proposed after it.
     pub to_incarnation: Incarnation,
-    /// Numbers the envelopes of one incarnation of the sender, ascending. An envelope with a number that came before is
-    /// a duplicate.
+    /// Sequence number, increasing within one incarnation of the sender. An envelope whose number has been seen before
+    /// is a duplicate.
     pub seq: u64,
-    /// The last durable batch of the sender's data folder. An old copy of that folder does not have it.
+    /// The number of the last durable write batch in the sender's data directory. A stale copy of that directory lacks
+    /// this batch, which lets peers detect the copy.
     pub durable: u64,
-    /// The message.
+    /// The payload of the envelope.
     pub body: Body,
 }
 
-/// The kinds of messages.
+/// The payload of an [`Envelope`], with one variant for each kind of message.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Body {
     /// A raft message between two replicas.
     Raft(RaftMessage),
-    /// A raft message between two members of Prophet's group. It has the sender's addresses, since the receiver may not
-    /// know the new member yet.
+    /// A raft message between two members of Prophet's group. Includes the sender's addresses, because the receiver may
+    /// not know a new member yet.
     Member {
-        /// The sender, as far as it knows itself.
+        /// The sender's id and addresses, if the sender knows its own member record.
         from: Option<Box<MemberInfo>>,
-        /// The message.
+        /// The raft message.
         message: RaftMessage,
     },
-    /// A member of Prophet's group that knows no leader sends its addresses.
+    /// Announces the addresses of a Prophet member that knows no leader.
     MemberCalls {
-        /// That member.
+        /// The member that announces its addresses.
         from: Box<MemberInfo>,
-        /// Whether another member forwards this to the leader.
+        /// Whether another member has forwarded the announcement to the leader.
         is_passed_on: bool,
     },
     /// Notifies a former member of Prophet's group that it was removed.
     MemberRemoved(ReplicaId),
-    /// Rows of a snapshot.
+    /// A chunk of the rows of a raft snapshot.
     Chunk(Box<SnapshotChunk>),
-    /// The answer to a chunk.
+    /// Acknowledges a chunk of a raft snapshot.
     ChunkAck(SnapshotAck),
     /// Notifies a replica that it was removed.
     Removed(Removal),
-    /// The sending store runs. It stands for the heartbeats of all quiet groups of that store.
+    /// A store-level heartbeat, which replaces the raft heartbeats of all quiesced groups on the sending store.
     Alive {
-        /// Shards of both stores whose replica at the sender is out of service: the message does not stand for these.
+        /// Shards that the heartbeat does not cover: both stores have a replica, but the sender's is out of service.
         without: Vec<ShardId>,
     },
-    /// A request. The response has the same call.
+    /// An RPC request. The response carries the same call id.
     Request {
-        /// The number of the call.
+        /// The id that matches the response to this request.
         call: CallId,
-        /// The question.
+        /// The payload of the request.
         request: Request,
     },
-    /// A response.
+    /// The response to an RPC request.
     Response {
-        /// The number of the call.
+        /// The call id of the corresponding request.
         call: CallId,
-        /// The answer.
+        /// The payload of the response.
         response: Response,
     },
-    /// Questions and answers that confirm reads.
+    /// A batch of requests and responses that confirm leadership for linearizable reads.
     Confirm(Vec<Confirmation>),
-    /// Raft messages of several shards.
+    /// A batch of raft messages, possibly for different shards.
     Rafts(Vec<RaftMessage>),
-    /// Asks a store for its addresses, over the connection that the store has dialled. To a node that joins or
-    /// registers it says that the cluster has moved, so that the node must hear of an address before it calls there.
-    /// Older builds ignore it on those channels.
+    /// Requests a store's addresses over a connection that the store has dialled.
+    ///
+    /// When sent to a node that is joining or registering, the message instead signals that the cluster has moved. That
+    /// node must then keep an allow-list, and connect only to addresses that it has learned from the cluster.
     AskAddresses,
-    /// The answer: the sending store, as Prophet described it last.
+    /// The response to [`Self::AskAddresses`]: Prophet's latest record of the sending store.
     Addresses(Box<StoreInfo>),
-    /// The state of the sending store's disk: when it changes, and with each [`Self::Alive`] while it is full.
+    /// How full the sending store's disk is. Sent on each change, and with each [`Self::Alive`] while the disk is full.
     Fullness(Fullness),
-    /// As [`Self::MemberRemoved`], for a member that is to join again.
+    /// Notifies a member of Prophet's group that it was removed and should rejoin, unlike [`Self::MemberRemoved`].
     MemberReplaced(ReplicaId),
-    /// As [`Self::Alive`], with the sender's wall clock. Since [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
+    /// A store-level heartbeat like [`Self::Alive`] that also carries the sender's wall clock. Requires
+    /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     AliveAt {
-        /// As in [`Self::Alive`].
+        /// Shards that the heartbeat does not cover: both stores have a replica, but the sender's is out of service.
         without: Vec<ShardId>,
-        /// Milliseconds since 1970.
+        /// The sender's wall clock, in milliseconds since the Unix epoch.
         unix_millis: u64,
     },
 }
 
 impl Body {
-    /// Whether this is the request `call` of the sending node.
+    /// Returns whether this message is the request with the id `call`.
     pub fn is_request(&self, call: CallId) -> bool {
         matches!(self, Body::Request { call: own, .. } if *own == call)
     }
 }
 
-/// A raft message (raft-rs's own protobuf encoding inside) and its two ends.
+/// A raft message in raft-rs's protobuf encoding, together with its sender and recipient.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub struct RaftMessage {
-    /// The group.
+    /// The shard whose raft group the message belongs to.
     pub shard: ShardId,
     /// The sending replica.
     pub from: Peer,
-    /// The replica that it is meant for.
+    /// The receiving replica.
     pub to: Peer,
-    /// The sender's descriptor; [`Epoch::NONE`] while it has none.
+    /// The epoch of the sender's shard descriptor, or [`Epoch::NONE`] if the sender has no descriptor yet.
     pub epoch: Epoch,
-    /// The sender's keys, where the receiver may have no data yet: with a snapshot, and until it acknowledges
-    /// something. A store creates no replica over keys that another one holds.
+    /// The sender's key range, set when the receiver may have no data yet: with a snapshot, and until the receiver's
+    /// first acknowledgement. A store uses it to avoid creating a replica that overlaps an existing one.
     pub range: Option<KeyRange>,
-    /// With a leader's heartbeat: the group goes quiet, and this is its last index. A follower whose log ends there,
-    /// all committed, may go quiet too. With a response: it does not wake the leader.
+    /// On a leader's heartbeat, signals that the group is quiescing and carries the leader's last log index. A follower
+    /// may quiesce too if its log ends at that index and is fully committed. On a response, signals that the message
+    /// must not wake the leader.
     pub quiet: Option<u64>,
-    /// raft-rs's `eraftpb::Message`.
+    /// The encoded `eraftpb::Message` of raft-rs.
     pub message: Bytes,
 }
 
@@ -208,99 +212,102 @@ impl std::fmt::Debug for RaftMessage {
     }
 }
 
-/// A message that the etcd layer has encoded.
+/// An opaque message, encoded by the etcd layer.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub struct EtcdMessage(pub Bytes);
 
-/// It may hold secrets.
+/// Prints only the length, because the message may contain secrets.
 impl std::fmt::Debug for EtcdMessage {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{} bytes", self.0.len())
     }
 }
 
-/// The removal of a replica from its shard. It counts only for this replica id, and only with an epoch newer than its
-/// own.
+/// Notice that a replica was removed from its shard. Applies only to this replica id, and only if `epoch` is newer than
+/// the replica's own epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Removal {
-    /// The shard.
+    /// The shard from which the replica was removed.
     pub shard: ShardId,
     /// The removed replica.
     pub replica: ReplicaId,
-    /// An epoch of the shard without that replica. A peer that sends it has the keys of that `version`.
+    /// An epoch of the shard in which the replica is not a member. A peer that sends the notice holds the key range of
+    /// this epoch's `version`.
     pub epoch: Epoch,
 }
 
 /// A request to another node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Request {
-    /// To a store: read or write a key of a shard.
+    /// Reads or writes keys of a shard on the receiving store.
     Data(DataRequest),
-    /// To a store: its routes.
+    /// Requests the shard routes and store addresses that the receiving store knows.
     Routes,
-    /// To Prophet's leader.
+    /// A request to Prophet's leader.
     Prophet(ProphetRequest),
-    /// To any member of Prophet: a node wants to join.
+    /// Requests that the sender be added to Prophet's group. May be sent to any member.
     Join(JoinRequest),
-    /// From a node that starts: the last version of its data folder that the receiver heard of.
+    /// Requests the last version of the sender's data directory that the receiver has seen. Sent by a starting node.
     LastVersion,
-    /// From a node whose folder continues that version: the receiver remembers the sender's version instead.
+    /// Makes the receiver record the current version of the sender's data directory. Sent once the node has verified
+    /// that its directory descends from the version returned by [`Self::LastVersion`].
     NewVersion,
-    /// To any node: its state at this moment.
+    /// Requests the current health report of any node.
     Checkup,
-    /// To a store, before a recovery: all that its node holds and knows.
+    /// Requests the replicas and the cluster metadata that a store's node holds, in preparation for a recovery.
     Inventory,
-    /// To a store or a member of Prophet: whether it answers.
+    /// Checks whether a store or a Prophet member responds.
     Ping,
-    /// To a store: send this on, and the answer back.
+    /// Makes a store relay a request to a third node, and relay the response back.
     Forward(Box<Forward>),
-    /// To Prophet's leader, from a store that forwards the request of another node.
+    /// A request to Prophet's leader that a store relays on behalf of another node.
     ProphetFor {
-        /// That node.
+        /// The node that issued the request.
         node: NodeToken,
-        /// Its request.
+        /// The relayed request.
         request: ProphetRequest,
     },
-    /// To a store: the counts of its node's requests.
+    /// Requests the counters of the client requests that a store's node has served.
     Traffic,
-    /// To a store: whether its node still coordinates this transaction.
+    /// Checks whether a store's node is still coordinating this transaction.
     Works(TxnId),
-    /// To a store: the locks that last too long in the shards that it leads.
+    /// Requests the locks that have been held for too long in the shards that a store leads.
     LongLocks,
-    /// To a store: a step of a cut.
+    /// Executes one step of a consistent snapshot on a store.
     Cut(CutId, CutStep),
-    /// To a store: the changes of some keys.
+    /// Polls a store for changes to watched keys.
     Poll(Box<Poll>),
-    /// To a store: the key of a cursor of Redis's `SCAN` that its node has issued.
+    /// Resolves a Redis `SCAN` cursor to its key, on the node that issued the cursor.
     ScanCursor(u64),
-    /// To a store: whether it knows of the run of a node that a watch token names.
+    /// Checks whether a store's node knows the node incarnation that issued a watch resume token.
     KnowsIssuer(u64),
-    /// To a store: a question about its disk.
+    /// A request about a store's disk, such as for a copy of a corrupt value or for a scrub.
     Disk(DiskRequest),
-    /// To a store: the origin of its node's load.
+    /// Requests the busiest users, client addresses and keys of a store's node, and its slow requests.
     Top,
-    /// To a store: a call of the etcd layer.
+    /// A request of the etcd layer to its counterpart on another store's node.
     Etcd(EtcdMessage),
-    /// To a store: the samples and events that the sender lacks.
+    /// Requests the load samples and events that the sender does not have yet.
     Telemetry(TelemetryCursor),
-    /// To any node: its part in a restore from snapshots.
+    /// Requests a node's state in a restore from volume snapshots.
     Restore(Box<RestoreQuestion>),
-    /// To a store: whether its node goes by the [`Policy`] with this stamp, or by a later one. If not, it asks Prophet
-    /// at once.
+    /// Checks whether a store's node enforces the [`Policy`] with this stamp, or a later one. If not, that node
+    /// immediately fetches the policy from Prophet.
     KnowsPolicy(u64),
-    /// To a store: the requests of its node's clients, by shard.
+    /// Requests the number of recent client requests per shard on a store's node.
     ShardLoad,
-    /// To a store: its node's wall clock. Since [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
+    /// Requests the wall clock of a store's node. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     WallClock,
-    /// To a store: its node takes the next cut with these keys, which other scans share. Since
-    /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`], as is the next one.
+    /// Makes a store's node include this range in the next consistent snapshot that it takes on behalf of all scans.
+    /// Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     ShareCut(KeyRange),
-    /// To the store that has answered [`Self::ShareCut`]: that reader has finished.
+    /// Releases a snapshot obtained with [`Self::ShareCut`] once the reader has finished. Sent to the store that served
+    /// that request. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     ReleaseCut(CutId),
 }
 
 impl Request {
-    /// Whether its caller cannot simply repeat it.
+    /// Returns whether the request may change state, so that the caller cannot simply retry it.
     pub fn is_write(&self) -> bool {
         match self {
             Request::Data(data) => !data.op.is_read(),
@@ -330,68 +337,71 @@ impl From<Forwarded> for Request {
     }
 }
 
-/// A response.
+/// The response to a [`Request`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Response {
-    /// To [`Request::Data`].
+    /// Response to [`Request::Data`].
     Data(DataReply),
-    /// To [`Request::Routes`].
+    /// Response to [`Request::Routes`].
     Routes {
-        /// Shards with their leaders, as far as the store knows them.
+        /// The shards and their leaders, as far as the store knows them.
         routes: Vec<ShardRoute>,
-        /// Stores with their addresses.
+        /// The known stores and their addresses.
         stores: Vec<StoreInfo>,
     },
-    /// To [`Request::Prophet`].
+    /// Response to [`Request::Prophet`].
     Prophet(ProphetReply),
-    /// To [`Request::Join`].
+    /// Response to [`Request::Join`].
     Join(JoinReply),
-    /// To [`Request::LastVersion`] and [`Request::NewVersion`]: the version that the receiver remembered.
+    /// Response to [`Request::LastVersion`]: the version of the requester's data directory that the responder had
+    /// recorded. Also acknowledges [`Request::NewVersion`], with `None`.
     LastVersion(Option<FolderVersion>),
-    /// To [`Request::LastVersion`]: an administrator gave up the sender's store, and its shards went on without it.
+    /// Response to [`Request::LastVersion`] if an administrator has declared the requester's store lost, and its shards
+    /// have continued without it.
     GivenUp,
-    /// To [`Request::Checkup`].
+    /// Response to [`Request::Checkup`].
     Checkup(Box<Checkup>),
-    /// To [`Request::Ping`].
+    /// Response to [`Request::Ping`].
     Pong,
-    /// To [`Request::Forward`]: the request was not sent on, so it did not happen.
+    /// Response to [`Request::Forward`]: the request was not relayed, so it had no effect.
     NotForwarded,
-    /// To [`Request::Forward`]: the request was sent on and got no answer, so it may have happened.
+    /// Response to [`Request::Forward`]: the request was relayed but got no response, so it may have taken effect.
     Unanswered,
-    /// To [`Request::Inventory`].
+    /// Response to [`Request::Inventory`].
     Inventory(Box<Inventory>),
-    /// To [`Request::Traffic`].
+    /// Response to [`Request::Traffic`].
     Traffic(Box<Traffic>),
-    /// To [`Request::Works`].
+    /// Response to [`Request::Works`]: whether the node is still coordinating the transaction.
     Works(bool),
-    /// To [`Request::LongLocks`].
+    /// Response to [`Request::LongLocks`].
     LongLocks(Vec<LongLock>),
-    /// To [`Request::Cut`] and [`Request::ReleaseCut`].
+    /// Response to [`Request::Cut`] and [`Request::ReleaseCut`].
     Cut(CutReply),
-    /// To [`Request::Poll`]; or the reason why the store takes none now.
+    /// Response to [`Request::Poll`]. The error explains why the store cannot accept a poll at the moment.
     Polled(Result<Vec<Polled>, String>),
-    /// To [`Request::ScanCursor`]; `None` if the node does not know the cursor.
+    /// Response to [`Request::ScanCursor`]: the cursor's key, or `None` if the node does not know the cursor.
     ScanCursor(Option<Bytes>),
-    /// To [`Request::KnowsIssuer`].
+    /// Response to [`Request::KnowsIssuer`].
     KnowsIssuer(bool),
-    /// To [`Request::Disk`].
+    /// Response to [`Request::Disk`].
     Disk(DiskReply),
-    /// To [`Request::Top`], with the store that answers.
+    /// Response to [`Request::Top`], with the id of the responding store.
     Top(crate::types::StoreId, Box<Top>),
-    /// To [`Request::Etcd`].
+    /// Response to [`Request::Etcd`].
     Etcd(EtcdMessage),
-    /// To [`Request::Telemetry`].
+    /// Response to [`Request::Telemetry`].
     Telemetry(Box<TelemetryPage>),
-    /// To [`Request::Restore`].
+    /// Response to [`Request::Restore`].
     Restore(RestoreAnswer),
-    /// To [`Request::KnowsPolicy`].
+    /// Response to [`Request::KnowsPolicy`].
     KnowsPolicy(bool),
-    /// To [`Request::Ping`]: the node runs, but its store has stood still for an election timeout, as on a hung disk.
+    /// Response to [`Request::Ping`] if the node is running but its store has made no progress for an election timeout,
+    /// for example because of a hung disk.
     Stalled,
-    /// To [`Request::ShardLoad`], with the store that answers.
+    /// Response to [`Request::ShardLoad`], with the id of the responding store.
     ShardLoad(crate::types::StoreId, Box<ShardLoad>),
-    /// To [`Request::WallClock`]: the store that answers, and the milliseconds since 1970.
+    /// Response to [`Request::WallClock`]: the responding store, and its clock in milliseconds since the Unix epoch.
     WallClock(StoreId, u64),
-    /// To [`Request::ShareCut`]; or the reason why there is no cut.
+    /// Response to [`Request::ShareCut`]. The error explains why no consistent snapshot could be taken.
     SharedCut(Result<SharedCut, String>),
 }

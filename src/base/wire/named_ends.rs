@@ -1,10 +1,11 @@
-//! TTLs whose end a client has named. They travel as durations, because the wall clock of the node that received them
-//! decides, so each wait on the way must shorten them.
+//! TTLs that a client specified as an absolute time. The node that receives the request converts the time into a
+//! duration using its own wall clock, so any time that the write then spends waiting must be deducted.
 
 use super::{Change, Effect, Program, Step, Ttl, TxnOp};
 
 impl Ttl {
-    /// Shortens a TTL with a named end by the milliseconds that its write has waited.
+    /// Deducts the `waited` milliseconds from a TTL with an absolute expiry, leaving at least one. Other TTLs are
+    /// unchanged.
     pub fn count_wait(&mut self, waited: u64) {
         if let Ttl::Until { millis, .. } = self {
             *millis = millis.saturating_sub(waited).max(1);
@@ -13,7 +14,7 @@ impl Ttl {
 }
 
 impl Program {
-    /// Applies [`Ttl::count_wait`] to all steps.
+    /// Deducts the `waited` milliseconds from each TTL with an absolute expiry, in both branches.
     pub fn count_wait(&mut self, waited: u64) {
         for step in self.then.iter_mut().chain(&mut self.otherwise) {
             if let Step::Write(_, _, ttl) = step {
@@ -24,7 +25,7 @@ impl Program {
 }
 
 impl Change {
-    /// Applies [`Ttl::count_wait`].
+    /// Deducts the `waited` milliseconds from the change's TTL, if that has an absolute expiry.
     pub fn count_wait(&mut self, waited: u64) {
         if let Change::Put(_, ttl) | Change::Keep(ttl) = self {
             ttl.count_wait(waited);
@@ -33,7 +34,7 @@ impl Change {
 }
 
 impl TxnOp {
-    /// Whether [`Self::count_wait`] would change it.
+    /// Returns whether the operation sets a TTL with an absolute expiry, which [`Self::count_wait`] would shorten.
     pub fn has_named_end(&self) -> bool {
         let in_effect = |effect: &Option<Effect>| {
             let change = effect.as_ref().and_then(|effect| effect.change.as_ref());
@@ -48,7 +49,7 @@ impl TxnOp {
         }
     }
 
-    /// Applies [`Ttl::count_wait`] to all its writes.
+    /// Deducts the `waited` milliseconds from each TTL with an absolute expiry that the operation sets.
     pub fn count_wait(&mut self, waited: u64) {
         let in_effect = |effect: &mut Option<Effect>| {
             if let Some(Effect { change: Some(change), .. }) = effect {

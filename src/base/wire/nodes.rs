@@ -1,4 +1,4 @@
-//! Stores and members of Prophet's group, as the cluster knows them.
+//! The cluster's records of its stores and of the members of Prophet's group.
 
 use std::time::Duration;
 
@@ -9,54 +9,56 @@ use crate::{
     types::{ClusterVersion, Incarnation, NodeToken, ReplicaId, StoreId},
 };
 
-/// A store that missed this many heartbeats counts as silent.
+/// The number of missed heartbeats after which a store is considered unresponsive.
 const HEARTBEATS_MISSED: u32 = 3;
 
-/// A store, as it reports itself and as Prophet knows it.
+/// The record of a store: what the store reports about itself, and the state that Prophet adds.
 #[derive(Clone, Debug, PartialEq)]
 pub struct StoreInfo {
-    /// The store.
+    /// The id of the store.
     pub id: StoreId,
-    /// Its data folder.
+    /// The token that identifies the store's data directory.
     pub node: NodeToken,
-    /// The last incarnation that Prophet heard of.
+    /// The store's latest incarnation known to Prophet.
     pub incarnation: Incarnation,
-    /// The name of its node: `[prophet] name`.
+    /// The name of the store's node, from the `[prophet] name` setting.
     pub name: String,
-    /// `host:port` of its raft traffic.
+    /// The `host:port` on which the store receives raft messages.
     pub raft_address: String,
-    /// `host:port` for requests.
+    /// The `host:port` on which the store receives requests.
     pub client_address: String,
-    /// The newest version that its build knows, or an older one while it [holds an upgrade](Self::held_build).
+    /// The newest cluster version that the node's build supports, or an older one while the node [holds an
+    /// upgrade](Self::held_build).
     pub build: ClusterVersion,
-    /// The version of its data folder. No build that does not know it opens the folder.
+    /// The cluster version of the store's data directory. A build that does not support this version refuses to open
+    /// the directory.
     pub folder: ClusterVersion,
-    /// The labels of its configuration, for placement.
+    /// The labels from the node's configuration, used for replica placement.
     pub labels: Vec<(String, String)>,
-    /// Bytes of its disk, or what the configuration says.
+    /// The size of the store's disk in bytes, or the configured capacity.
     pub capacity: u64,
-    /// Bytes that clients may still write: free space beyond the store's reserve.
+    /// The space available for client writes in bytes: the free space minus the store's reserve.
     pub available: u64,
-    /// Replicas that it holds.
+    /// The number of replicas on the store.
     pub shard_count: u64,
-    /// Replicas that lead.
+    /// The number of shards that the store leads.
     pub leader_count: u64,
-    /// Milliseconds until its next heartbeat.
+    /// Milliseconds until the store's next heartbeat.
     pub heartbeat_ms: u64,
-    /// Prophet's decision about it. The store itself does not know it.
+    /// The state that Prophet has assigned to the store. The store does not report this field.
     pub state: StoreState,
-    /// Milliseconds since Prophet's leader heard from it; `None` if it has not since it leads.
+    /// Milliseconds since Prophet's leader last heard from the store, or `None` if it has not since its election.
     pub heard_ms_ago: Option<u64>,
-    /// While its node holds an upgrade: the newest version that its build knows.
+    /// The newest cluster version that the node's build supports. Set only while the node holds an upgrade.
     pub held_build: Option<ClusterVersion>,
-    /// The version to which an administrator has asked its node to finish a held upgrade.
+    /// The version up to which an administrator has instructed the node to finish a held upgrade.
     pub finishes_upgrade: Option<ClusterVersion>,
-    /// Where its node serves etcd's clients.
+    /// The endpoint at which the node serves etcd clients.
     pub etcd_port: EtcdPort,
-    /// `etcd.auto-compaction-retention` in whole milliseconds, on a node that serves etcd's clients.
+    /// The node's `etcd.auto-compaction-retention`, in whole milliseconds. Set only on a node that serves etcd clients.
     pub etcd_retention: Option<Duration>,
-    /// The first id after the cluster's last restore from snapshots, if there was one. Each node repeats the highest
-    /// that it knows, so a new node learns it with its first addresses.
+    /// The first id allocated after the cluster's last restore from volume snapshots, if any. Every node reports the
+    /// highest value that it knows, so a new node learns it along with its first store addresses.
     pub restored: Option<u64>,
 }
 
@@ -92,74 +94,75 @@ impl Default for StoreInfo {
     }
 }
 
-/// A node's port for etcd's clients.
+/// The endpoint at which a node serves etcd clients.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum EtcdPort {
-    /// The node has not said.
+    /// The node has not reported its endpoint.
     #[default]
     Unknown,
-    /// The node has none.
+    /// The node does not serve etcd clients.
     Closed,
-    /// Clients reach it at this URL.
+    /// The node serves etcd clients at this URL.
     At(String),
 }
 
 impl StoreInfo {
-    /// The node's name and the store's id, for logs.
+    /// Returns the node's name and the store's id, for logs.
     pub fn full_name(&self) -> String {
         format!("{} ({})", self.name, self.id)
     }
 
-    /// Its node's name and address. A new data folder of the same node has the same.
+    /// Returns the node's name and raft address. Both stay the same when the node gets a new data directory, so they
+    /// identify a store's replacement.
     pub fn seat(&self) -> (&str, &str) {
         (&self.name, &self.raft_address)
     }
 
-    /// The newest version that its build knows, also if it holds an upgrade.
+    /// Returns the newest cluster version that the node's build supports, even while the node holds an upgrade.
     pub fn true_build(&self) -> ClusterVersion {
         self.held_build.unwrap_or(self.build)
     }
 
-    /// The time until its next heartbeat.
+    /// Returns the interval between the store's heartbeats.
     pub fn heartbeat(&self) -> Duration {
         Duration::from_millis(self.heartbeat_ms)
     }
 
-    /// After this time without a heartbeat a store gets no new replica and counts as leading nothing.
+    /// Returns the heartbeat timeout, after which the store gets no new replicas and is assumed to lead no shards.
     pub fn silence_max(&self) -> Duration {
         self.heartbeat().saturating_mul(HEARTBEATS_MISSED)
     }
 
-    /// Whether Prophet's leader has had no heartbeat of it for [`Self::silence_max`].
+    /// Returns whether the store is down, or has sent Prophet's leader no heartbeat for [`Self::silence_max`].
     pub fn is_silent(&self) -> bool {
         let silence = self.heard_ms_ago.map(Duration::from_millis);
         self.state == StoreState::Down || silence.is_some_and(|silence| silence > self.silence_max())
     }
 }
 
-/// Prophet's decision about a store.
+/// The state that Prophet assigns to a store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StoreState {
     /// The store is in use.
     #[default]
     Up,
-    /// It was silent for longer than `max-container-down-time`. Its replicas are rebuilt elsewhere.
+    /// The store has been unresponsive for longer than `max-container-down-time`. Its replicas are rebuilt elsewhere.
     Down,
-    /// An administrator empties it.
+    /// An administrator has requested that all replicas be moved off the store.
     Draining,
-    /// Its data are lost, by the word of an administrator. Its shards go on without it, and it may not return.
+    /// An administrator has declared the store's data lost. Its shards continue without it, and it may not rejoin.
     Lost,
-    /// It is gone for good and may not return.
+    /// The store was removed permanently and may not rejoin.
     Removed,
 }
 
 impl StoreState {
-    /// Whether the store may not return.
+    /// Returns whether the store is lost or removed, and so may not rejoin the cluster.
     pub fn is_gone(self) -> bool {
         matches!(self, StoreState::Lost | StoreState::Removed)
     }
 
-    /// Its name in logs and the API.
+    /// Returns the name of the state, as shown in logs and the API.
     pub fn name(self) -> &'static str {
         match self {
             StoreState::Up => "up",
@@ -174,24 +177,24 @@ impl StoreState {
 /// A member of Prophet's group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberInfo {
-    /// The member.
+    /// The member's replica id in Prophet's raft group.
     pub id: ReplicaId,
-    /// Its data folder.
+    /// The token that identifies the member's data directory.
     pub node: NodeToken,
-    /// Its configured name.
+    /// The member's configured name.
     pub name: String,
-    /// `host:port` of Prophet's raft traffic.
+    /// The `host:port` on which the member receives Prophet's raft messages.
     pub peer_address: String,
-    /// URL of discovery.
+    /// The URL at which the member serves discovery requests.
     pub client_url: String,
-    /// `host:port` of heartbeats and look-ups.
+    /// The `host:port` on which the member receives heartbeats and lookups.
     pub rpc_address: String,
-    /// False while it is a learner.
+    /// Whether the member is a voter rather than a learner.
     pub voter: bool,
 }
 
 impl MemberInfo {
-    /// This member at the addresses of `now`.
+    /// Returns this member with its addresses replaced by those of `now`.
     pub fn moved(self, now: &MemberInfo) -> MemberInfo {
         let MemberInfo { peer_address, client_url, rpc_address, .. } = now.clone();
         MemberInfo { peer_address, client_url, rpc_address, ..self }

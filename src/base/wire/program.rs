@@ -1,5 +1,5 @@
-//! A transaction as data: conditions, and the steps of two branches. One function evaluates it, in shards and in
-//! coordinators.
+//! Transactions as data: a list of conditions and two branches of steps. Shards and coordinators evaluate them with the
+//! same function.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -8,43 +8,44 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::{Edit, Found, Ttl, When, WriteId, encode, encoded_bytes, shared};
 
-/// Keys of one transaction, and of one request to read, lock or release keys.
+/// Maximum number of keys in a transaction, and in one request that reads, locks or releases keys.
 pub const KEYS_MAX: usize = 1024;
-/// Keys of a transaction of the Redis protocol, since [`crate::types::ClusterVersion::SAFE_DEFAULTS`]. No command has
-/// more arguments.
+/// Maximum number of keys in a Redis transaction, from [`crate::types::ClusterVersion::SAFE_DEFAULTS`] on. No Redis
+/// command can have more arguments than this.
 pub const LARGE_KEYS_MAX: usize = 65_536;
-/// The steps of a program may copy this many longest values, or as many megabytes.
+/// Limits the bytes that a program's steps may copy to this multiple of the maximum value size, or of 1 MiB if that is
+/// larger.
 const GROWTH_MAX: u64 = 4;
 
-/// Conditions and steps. It takes effect at one moment, wholly or not at all.
+/// An if-then-else transaction, which takes effect atomically.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Program {
-    /// All of them must hold for `then`.
+    /// The conditions, all of which must hold for the `then` branch to run.
     #[serde(deserialize_with = "shared::keys")]
     pub conditions: Vec<(Bytes, Test)>,
-    /// The steps if all conditions hold.
+    /// The steps to run if all conditions hold.
     pub then: Vec<Step>,
-    /// The steps if one does not.
+    /// The steps to run if any condition fails.
     pub otherwise: Vec<Step>,
 }
 
 /// A condition on a key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Test {
-    /// On its presence or its version.
+    /// A condition on the key's existence or version.
     When(When),
-    /// It has this value.
+    /// The key exists and has exactly this value.
     Value(#[serde(deserialize_with = "shared::bytes")] Bytes),
 }
 
-/// A step. It sees the writes of the steps before it.
+/// One operation in a [`Program`]. A step sees the writes of the preceding steps.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Step {
-    /// Read a key.
+    /// Reads a key.
     Get(#[serde(deserialize_with = "shared::bytes")] Bytes),
-    /// Change a key.
+    /// Writes or deletes a key.
     Write(#[serde(deserialize_with = "shared::bytes")] Bytes, Edit, Ttl),
-    /// Give `to` the value and the TTL of `from`. If `from` is missing, nothing changes.
+    /// Copies the value and TTL of `from` to `to`. Does nothing if `from` does not exist.
     Copy {
         /// The key that is read.
         from: Bytes,
@@ -53,12 +54,12 @@ pub enum Step {
     },
 }
 
-/// The use that a transaction may make of a key.
+/// How a transaction may access a key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyUse {
-    /// Whether it may change the key.
+    /// Whether the transaction may change the key.
     pub may_write: bool,
-    /// Whether it needs the value. Otherwise [`Found::value`] is empty.
+    /// Whether the transaction needs the key's value. If not, [`Found::value`] is left empty.
     pub needs_value: bool,
 }
 
@@ -68,25 +69,25 @@ impl KeyUse {
     /// Reads the value, and may change it.
     pub const UPDATE: KeyUse = KeyUse { may_write: true, needs_value: true };
 
-    /// Both uses.
+    /// Returns the union of the two kinds of access.
     pub fn and(self, other: KeyUse) -> KeyUse {
         KeyUse { may_write: self.may_write || other.may_write, needs_value: self.needs_value || other.needs_value }
     }
 }
 
-/// The change of a key at the end of a transaction.
+/// The net change that a transaction makes to one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
-    /// It gets this value.
+    /// Sets the key's value and TTL.
     Put(#[serde(deserialize_with = "shared::bytes")] Bytes, Ttl),
-    /// It keeps its value, if it has one, and gets a new version.
+    /// Keeps the key's value, if it exists, but gives it a new version and applies the TTL.
     Keep(Ttl),
-    /// It is removed. A key that was missing has come and gone.
+    /// Deletes the key. If the key did not exist before, the transaction created and then deleted it.
     Remove,
 }
 
 impl Change {
-    /// This change when so many milliseconds of its TTL have passed.
+    /// Returns this change with `passed` milliseconds deducted from the TTL that it sets, leaving at least one.
     pub fn after(mut self, passed: u64) -> Change {
         if let Change::Put(_, ttl) | Change::Keep(ttl) = &mut self
             && let Ttl::Millis(millis) | Ttl::Until { millis, .. } = ttl
@@ -96,7 +97,7 @@ impl Change {
         self
     }
 
-    /// The bytes of its value.
+    /// Returns the size of the written value in bytes.
     pub fn bytes(&self) -> usize {
         if let Change::Put(value, _) = self { value.len() } else { 0 }
     }
@@ -105,54 +106,54 @@ impl Change {
 /// The result of a [`Program`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ran {
-    /// Whether all conditions held.
+    /// Whether all conditions held, so that the `then` branch ran.
     pub is_then: bool,
-    /// One for each step of that branch. `None` if an earlier copy of the request has done it, and no shard has kept
-    /// its results.
+    /// The result of each step in the branch that ran. `None` if an earlier attempt already executed the program and no
+    /// shard has kept its results.
     pub results: Option<Vec<StepResult>>,
 }
 
 /// The result of a [`Step`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StepResult {
-    /// Of a get: `None` where the key is missing.
+    /// The result of a get, or `None` if the key does not exist.
     Found(Option<Found>),
-    /// Of a write or a copy.
+    /// The result of a write or a copy.
     Written {
-        /// Whether the key was there before the step; of a copy, the key that it reads.
+        /// Whether the key existed before the step. For a copy, this refers to the source key.
         was_there: bool,
-        /// The version of the written key after the step; `None` where it is missing.
+        /// The version of the written key after the step, or `None` if the key does not exist.
         version: Option<u64>,
-        /// The number of [`Edit::result`].
+        /// The numeric result of the edit, as returned by [`Edit::result`].
         number: i64,
     },
 }
 
-/// A key during an evaluation.
+/// The working state of one key while a [`Program`] is evaluated.
 pub struct Slot {
-    /// The key.
+    /// The key that the slot tracks.
     pub key: Bytes,
-    /// Its content.
+    /// The key's current value, or `None` if the key does not exist.
     pub found: Option<Found>,
-    /// The version that a write gives it.
+    /// The version that the key gets if the program writes it.
     pub next_version: u64,
-    /// The sum of the steps that have written it.
+    /// The net change of the steps that have written the key so far.
     pub change: Option<Change>,
 }
 
-/// The slot of `key` among ascending ones.
+/// Returns the slot of `key`. The slots must be sorted by key, and must include `key`.
 fn slot<'a>(slots: &'a mut [Slot], key: &Bytes) -> &'a mut Slot {
     &mut slots[slots.binary_search_by(|slot| slot.key.cmp(key)).expect("each key has a slot")]
 }
 
 impl Program {
-    /// Refuses a key of a transaction that is empty, or longer than `max`.
+    /// Returns an error if a transaction's key is empty or longer than `max` bytes.
     pub fn check_key(key: &[u8], max: usize) -> Result<(), String> {
         let bytes = key.len();
         if (1..=max).contains(&bytes) { Ok(()) } else { Err(format!("key: {bytes} bytes; 1 to {max} are valid")) }
     }
 
-    /// Refuses a value of more than `max` bytes.
+    /// Returns an error if a value's size, `bytes`, exceeds `max`.
     pub fn check_value(bytes: usize, max: usize) -> Result<(), String> {
         if bytes > max { Err(format!("value: {bytes} bytes; 0 to {max} are valid")) } else { Ok(()) }
     }
@@ -161,7 +162,7 @@ impl Program {
         self.then.iter().chain(&self.otherwise)
     }
 
-    /// The keys of the conditions and of both branches, with repetitions.
+    /// Returns the keys in the conditions and in both branches, including duplicates.
     pub(super) fn named_keys(&self) -> impl Iterator<Item = &Bytes> {
         let sources =
             self.steps().filter_map(|step| if let Step::Copy { from, .. } = step { Some(from) } else { None });
@@ -169,7 +170,7 @@ impl Program {
         self.conditions.iter().map(|(key, _)| key).chain(targets).chain(sources)
     }
 
-    /// The same, each with its use.
+    /// Returns each occurrence of a key in the conditions and in both branches, with the kind of access.
     pub fn uses(&self) -> impl Iterator<Item = (&Bytes, KeyUse)> {
         let replace = KeyUse { may_write: true, needs_value: false };
         let tested = self.conditions.iter();
@@ -184,12 +185,13 @@ impl Program {
         tested.chain(used.flatten())
     }
 
-    /// Each key once and ascending, with all its uses.
+    /// Returns the distinct keys in ascending order, each with the union of its accesses.
     pub fn keys(&self) -> Vec<(Bytes, KeyUse)> {
         self.sorted_uses().iter().map(|&(key, key_use)| (key.clone(), key_use)).collect()
     }
 
-    /// As [`Self::keys`]. It allocates nothing for a short program, which each replica evaluates.
+    /// Returns the distinct keys and their accesses like [`Self::keys`], but by reference. Avoids allocating for a
+    /// short program, because every replica evaluates it.
     pub fn sorted_uses(&self) -> SmallVec<(&Bytes, KeyUse), 8> {
         let mut keys = SmallVec::<(&Bytes, KeyUse), 8>::new();
         self.uses().for_each(|used| keys.push(used));
@@ -201,29 +203,30 @@ impl Program {
         keys
     }
 
-    /// The place of the key that remembers the id of a program with these keys: the first that it may write.
+    /// Returns the index of the key whose row records the program's write id: the first key that the program may write.
     pub fn place_of_id<K>(keys: &[(K, KeyUse)]) -> Option<usize> {
         keys.iter().position(|(_, key_use)| key_use.may_write)
     }
 
-    /// Whether the program may begin a TTL.
+    /// Returns whether the program may set a TTL, and so needs the shard's time.
     pub fn needs_time(&self) -> bool {
         self.steps().any(|step| matches!(step, Step::Write(_, _, ttl) if ttl.millis().is_some()))
     }
 
-    /// The bytes of each value that it writes.
+    /// Returns the size in bytes of the value in each write step.
     pub fn value_lengths(&self) -> impl Iterator<Item = usize> {
         self.steps().filter_map(|step| if let Step::Write(_, edit, _) = step { Some(edit.bytes()) } else { None })
     }
 
-    /// The bytes of its keys and values.
+    /// Returns the total size of the program's keys and values, in bytes.
     pub fn bytes(&self) -> usize {
         let tested =
             self.conditions.iter().map(|(_, test)| if let Test::Value(value) = test { value.len() } else { 0 });
         self.named_keys().map(Bytes::len).chain(tested).chain(self.value_lengths()).sum()
     }
 
-    /// For each of its ascending `keys`, the bytes of its encoding after the last write of that key in one branch.
+    /// Returns, for each of the sorted `keys`, how many bytes of the encoded program follow the last write to that key.
+    /// `is_then` selects the branch that ran.
     pub fn bytes_after(&self, is_then: bool, keys: &[(&Bytes, KeyUse)]) -> SmallVec<usize, 8> {
         let (steps, mut later) =
             if is_then { (&self.then, encoded_bytes(&self.otherwise)) } else { (&self.otherwise, 0) };
@@ -239,27 +242,29 @@ impl Program {
         after.into_iter().map(Option::unwrap_or_default).collect()
     }
 
-    /// Whether it may write a value that is longer than the program itself.
+    /// Returns whether the program may write a value that is larger than the program itself, by a copy or an append.
     pub fn may_copy(&self) -> bool {
         self.steps().any(|step| matches!(step, Step::Copy { .. } | Step::Write(_, Edit::Append(_), _)))
     }
 
-    /// Whether all its writes are removals.
+    /// Returns whether all of the program's writes are deletes.
     pub fn only_removes(&self) -> bool {
         self.steps().all(|step| matches!(step, Step::Get(_) | Step::Write(_, Edit::Remove, _)))
     }
 
-    /// Its id, where a client calls it `name`. Under the same name another program has another id.
+    /// Returns the write id derived from the client's `name` and from the program itself. A different program with the
+    /// same name gets a different id.
     pub fn id(&self, name: &[u8]) -> WriteId {
         WriteId::named(xxh3_128(&encode(&(name, self))).to_be_bytes())
     }
 
-    /// Evaluates it on one slot for each of [`Self::keys`]. After an error, no slot counts.
+    /// Evaluates the program on `slots`, which must have one slot for each of [`Self::keys`]. After an error, the slots
+    /// must be discarded.
     pub fn evaluate(&self, slots: &mut [Slot], value_bytes_max: u64) -> Result<Ran, String> {
         let is_then = self.conditions.iter().all(|(key, test)| test.holds(slot(slots, key).found.as_ref()));
         let steps = if is_then { &self.then } else { &self.otherwise };
         let mut results = Vec::with_capacity(steps.len());
-        // Short steps may copy long values, again and again.
+        // Limit the total bytes copied: a few short steps could otherwise copy a large value many times.
         let (mut made, made_max) = (0, value_bytes_max.max(1 << 20).saturating_mul(GROWTH_MAX));
         for (place, step) in steps.iter().enumerate() {
             let result = step.run(slots, value_bytes_max);
@@ -285,7 +290,7 @@ impl Test {
 }
 
 impl Step {
-    /// The key whose whole value the step returns or writes again.
+    /// Returns the key whose entire value the step returns or rewrites, if any.
     pub(super) fn copied_key(&self) -> Option<&Bytes> {
         match self {
             Step::Get(key) | Step::Copy { from: key, .. } | Step::Write(key, Edit::Append(_), _) => Some(key),
@@ -337,7 +342,7 @@ mod tests {
 
     use super::*;
 
-    /// Evaluates steps where `a` is "1" for five more milliseconds, and `b` is missing.
+    /// Evaluates a program in a state where `a` is "1" with a TTL of 5 ms, and `b` does not exist.
     fn evaluate(conditions: Vec<(Bytes, Test)>, then: Vec<Step>) -> Result<(Ran, BTreeMap<Bytes, Change>), String> {
         let a = Some(Found { value: "1".into(), version: 3, millis_left: Some(5) });
         let mut slots =

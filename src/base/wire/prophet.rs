@@ -16,174 +16,176 @@ use super::{Activity, BoundaryOrder, Health, HotKey, Knowledge, MemberInfo, Over
 /// A store's heartbeat.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct StoreHeartbeat {
-    /// The store's report; Prophet ignores `heard_ms_ago`.
+    /// The store's description of itself. Prophet ignores the field `heard_ms_ago`.
     pub info: StoreInfo,
-    /// Its replicas that are out of service, ascending. The replica id is zero where the row cannot be read.
+    /// The store's quarantined replicas, in ascending order. The replica id is zero if the replica's row is unreadable.
     pub quarantined: Vec<(ShardId, ReplicaId)>,
-    /// Its replicas with data that know no leader, ascending by shard; the first [`Leaderless::MAX`].
+    /// The store's replicas that have data but know no leader, sorted by shard and limited to [`Leaderless::MAX`].
     pub leaderless: Vec<Leaderless>,
-    /// Shards that Prophet sought data of, and that have none here.
+    /// The shards that Prophet is seeking data for, and for which this store has none.
     pub without: Vec<ShardId>,
 }
 
-/// A replica with data that knows no leader. If the others are lost for good, its shard can go on with its data.
+/// A replica that has data but knows no leader. If the other replicas are permanently lost, the shard can be recovered
+/// from this one.
 ///
-/// A *remnant*, the rows that a store has kept of a former replica, is reported in the same form. Its descriptor then
-/// has only the keys that are kept, and its log ends with the last entry that was applied.
+/// An *orphaned range*, the rows that a store has kept from a former replica, is reported in the same form. Its
+/// descriptor then covers only the kept keys, and its log ends at the last applied entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Leaderless {
-    /// The replica.
+    /// The id of the replica.
     pub replica: ReplicaId,
-    /// Its descriptor. Entries that it has not applied may change it.
+    /// The replica's shard descriptor. Entries that the replica has not applied yet may still change it.
     pub shard: Shard,
-    /// Term and index of the last entry in its log.
+    /// The term and index of the last entry in the replica's log.
     pub log_end: (u64, u64),
 }
 
 impl Leaderless {
-    /// Replicas in one heartbeat.
+    /// Maximum number of leaderless replicas in one heartbeat.
     pub const MAX: usize = 1024;
 }
 
-/// Keys of a remnant that a leader has reported since Prophet heard of that remnant. So they have another copy.
+/// Keys of an orphaned range that a shard leader has reported since Prophet learned of that range. The report proves
+/// that another copy of these keys exists.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServedKeys {
-    /// The replica that has left the remnant.
+    /// The former replica that left the orphaned range behind.
     pub replica: ReplicaId,
-    /// The keys.
+    /// The part of the orphaned range that a shard serves.
     pub range: KeyRange,
 }
 
-/// Shards that lost the majority of their replicas for good go on with the data of one replica.
+/// Prophet's order to recover shards that have permanently lost their quorum, using the data of one surviving replica.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Recovery {
-    /// The shard of that replica.
+    /// The shard of the surviving replica.
     pub shard: ShardId,
-    /// The replica; none if no data are left. Then the shards begin empty.
+    /// The surviving replica, or zero if no data is left, in which case the shards start empty.
     pub replica: ReplicaId,
-    /// The shards that go on, each with one new replica, all on the store of the old one.
+    /// The recovered shards. Each has a single new replica, on the store of the surviving one.
     pub into: Vec<Shard>,
 }
 
-/// A shard's heartbeat, by the replica that leads it.
+/// A shard's heartbeat, sent by its leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardHeartbeat {
-    /// Descriptor, leader and term.
+    /// The shard's descriptor, leader and term.
     pub route: ShardRoute,
-    /// Replicas whose log is close to the leader's. A learner among them may be promoted.
+    /// The replicas whose log is close to the leader's. A learner in this list may be promoted.
     pub caught_up: Vec<ReplicaId>,
-    /// Replicas that have been silent for some time, and for how long.
+    /// The replicas that have been unresponsive for a while, each with the time since its last message.
     pub down: Vec<(ReplicaId, Duration)>,
-    /// Bytes of keys and values.
+    /// The size of the shard's keys and values, in bytes.
     pub size: u64,
 }
 
 impl ShardHeartbeat {
-    /// For how long `replica` has been silent, if the leader misses it.
+    /// Returns how long `replica` has been unresponsive, or `None` if the leader does not report it as down.
     pub fn silence(&self, replica: ReplicaId) -> Option<Duration> {
         self.down.iter().find(|(down, _)| *down == replica).map(|(_, silent)| *silent)
     }
 }
 
-/// A request to Prophet. A member that does not lead answers with the leader's address.
+/// A request to Prophet. A member that is not the leader responds with the leader's address.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum ProphetRequest {
-    /// A new data folder asks for its store id. Asking again gives the same id.
+    /// Allocates a store id for a new data directory. A retry returns the same id.
     Register(Box<StoreInfo>),
     /// The heartbeat of a store.
     StoreHeartbeat(Box<StoreHeartbeat>),
     /// Heartbeats of the shards that one store leads.
     ShardHeartbeats {
-        /// The store. The answer has orders for all shards that it leads.
+        /// The sending store. The response contains the orders for all shards that this store leads.
         store: StoreId,
-        /// The heartbeats.
+        /// One heartbeat for each reported shard.
         heartbeats: Vec<ShardHeartbeat>,
     },
-    /// All shards, stores and members.
+    /// Lists all shards, stores and Prophet members.
     Cluster,
-    /// Ids for a new shard that comes of a split.
+    /// Allocates the ids for the new shard that a split creates.
     SplitIds {
-        /// The shard.
+        /// The shard that is being split.
         shard: ShardId,
-        /// Replicas that the new shard will have.
+        /// The number of replicas that the new shard will have.
         replicas: u32,
     },
-    /// Asks whether these replicas are still members.
+    /// Checks whether these replicas are still members of their shards.
     Membership(Vec<MembershipAsk>),
-    /// A command of an administrator.
+    /// An administrator's command.
     Admin(AdminRequest),
-    /// The settings of the cluster.
+    /// Requests the cluster settings.
     Settings,
     /// Changes a setting of the cluster.
     SetSetting {
-        /// Its name.
+        /// The name of the setting.
         key: String,
-        /// Its value, as in a configuration file.
+        /// The new value, in the syntax of the configuration file.
         value: String,
     },
-    /// Operators under way, and recent ones.
+    /// Lists the running and the recently finished operators.
     Operators,
-    /// Why Prophet leaves this shard as it is.
+    /// Requests an explanation of why Prophet is not changing this shard.
     Explain(ShardId),
-    /// Unused. It keeps the numbers of later variants.
+    /// Unused. Kept because postcard numbers variants by position.
     Health,
-    /// To a member that knows no leader: how long is its log?
+    /// Requests the term and index of the last log entry from a member that knows no leader.
     LogEnd,
-    /// Unused. It keeps the numbers of later variants.
+    /// Unused. Kept because postcard numbers variants by position.
     GoOnAlone(Vec<String>),
-    /// All users. The answer has none if the sender knows them.
+    /// Lists all users. The response omits them if the sender's list is current.
     Users {
-        /// [`User::hash_all`] of those that the sender knows.
+        /// The [`User::hash_all`] of the sender's list of users.
         known: Option<u64>,
     },
-    /// Adds a user, or replaces the one of that name.
+    /// Adds a user, or replaces the user with the same name.
     PutUser(User),
-    /// Removes the user of that name.
+    /// Removes the user with this name.
     RemoveUser(String),
-    /// The leader's part of a diagnosis.
+    /// Requests the leader's view of the cluster, for the health diagnosis.
     Oversight,
-    /// The decisions of administrators. The answer has none if the sender knows them.
+    /// Requests the current [`Policy`]. The response omits it if the sender's copy is current.
     Policy {
-        /// The stamp of the sender's policy; zero without one.
+        /// The stamp of the sender's policy, or zero if it has none.
         known: u64,
     },
-    /// To any member: its metadata, and the stores that have looked for a leader there.
+    /// Requests any member's metadata, along with the stores that have contacted that member in search of a leader.
     Knowledge,
-    /// To a member without a leader: most members are on the `lost` nodes, so it is to go on alone. It first takes over
-    /// what it has missed.
+    /// Makes a leaderless member continue as Prophet's only member, because the majority was on the `lost` nodes. The
+    /// member first adopts the metadata that it has missed.
     CatchUpAndGoOn {
         /// The names of the lost nodes.
         lost: Vec<String>,
-        /// The knowledge of all nodes that are left.
+        /// The merged metadata of all surviving nodes.
         knowledge: Box<Knowledge>,
     },
-    /// The use of a store's shards.
+    /// Reports the request load and the idle shards of a store.
     Activity(Box<Activity>),
-    /// Whether an administrator may merge the shard that begins at this key into the one before it. The answer is
-    /// [`ProphetReply::Accepted`] or the reason against it, and nothing changes yet.
+    /// Checks whether an administrator may merge the shard that starts at this key into its left neighbour. Changes
+    /// nothing. The response is [`ProphetReply::Accepted`] or the reason for a rejection.
     MayMerge(Vec<u8>),
-    /// The keys that get too many requests.
+    /// Lists the keys that receive too many requests.
     HotKeys,
-    /// The stores that are slow. A store adds its own condition.
+    /// Lists the slow stores. A store includes its own latency measurements.
     SlowStores(Option<super::Condition>),
-    /// Changes the user of that name.
+    /// Changes the user with this name.
     EditUser(String, UserEdit),
-    /// A backup was completed at this second since 1970.
+    /// Records that a backup completed at this Unix time, in seconds.
     NoteBackup(u64),
-    /// The time of the last backup.
+    /// Requests the time of the last backup.
     LastBackup,
-    /// The heartbeat of a store that has remnants, with the first [`Leaderless::MAX`] of them.
+    /// The heartbeat of a store that has orphaned ranges, with the first [`Leaderless::MAX`] of those ranges.
     StoreHeartbeatWithRemnants(Box<StoreHeartbeat>, Vec<Leaderless>),
-    /// A continuous backup can restore this second since 1970.
+    /// Records that a continuous backup can restore to this Unix time, in seconds.
     NotePoint(u64),
-    /// The time of the last point of a continuous backup.
+    /// Requests the time of the latest restore point of a continuous backup.
     LastPoint,
-    /// Raises [`ClusterSettings::first_generation`]. Since [`ClusterVersion::SAFE_DEFAULTS`].
+    /// Raises [`ClusterSettings::first_generation`]. Requires [`ClusterVersion::SAFE_DEFAULTS`].
     RaiseGeneration(u64),
 }
 
 impl ProphetRequest {
-    /// The heartbeat of a store. Only a store in a cluster that knows remnants has any.
+    /// Builds a store heartbeat request, using the variant with orphaned ranges only if the store has any.
     pub fn store_heartbeat(heartbeat: StoreHeartbeat, remnants: Vec<Leaderless>) -> ProphetRequest {
         if remnants.is_empty() {
             return ProphetRequest::StoreHeartbeat(Box::new(heartbeat));
@@ -191,173 +193,176 @@ impl ProphetRequest {
         ProphetRequest::StoreHeartbeatWithRemnants(Box::new(heartbeat), remnants)
     }
 
-    /// Whether it is a command of an administrator. It must not be sent twice, since another administrator may have
-    /// decided otherwise meanwhile.
+    /// Returns whether the request is an administrator's command. Such a request must not be retried, because the retry
+    /// could override another administrator's decision made in the meantime.
     pub fn changes_cluster(&self) -> bool {
         self.changes_users() || matches!(self, ProphetRequest::Admin(_) | ProphetRequest::SetSetting { .. })
     }
 
-    /// Whether it is such a command about a user.
+    /// Returns whether the request adds, changes or removes a user.
     pub fn changes_users(&self) -> bool {
         matches!(self, ProphetRequest::PutUser(_) | ProphetRequest::RemoveUser(_) | ProphetRequest::EditUser(..))
     }
 }
 
-/// A reason for a refusal of Prophet on which the sender acts.
+/// A cause of rejection by Prophet that the sender handles specifically.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ProphetRefusal {
-    /// An administrator has removed the store that sends the heartbeat.
+    /// An administrator has removed the store that sent the heartbeat.
     StoreRemoved,
-    /// The key of [`ProphetRequest::MayMerge`] is inside a shard.
+    /// The key in [`ProphetRequest::MayMerge`] lies inside a shard rather than at a shard boundary.
     NoBoundary,
 }
 
-/// A response of Prophet.
+/// Prophet's response to a [`ProphetRequest`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum ProphetReply {
-    /// This member does not lead. The leader's `rpc_address`, if it is known.
+    /// The member is not the leader. Contains the leader's `rpc_address`, if known.
     NotLeader(Option<String>),
     /// The store is registered. Its id never changes.
     Registered {
-        /// The cluster.
+        /// The id of the cluster.
         cluster: ClusterId,
-        /// The store.
+        /// The id assigned to the store.
         store: StoreId,
         /// The version of the cluster.
         version: ClusterVersion,
     },
-    /// To [`ProphetRequest::StoreHeartbeat`].
+    /// Response to [`ProphetRequest::StoreHeartbeat`].
     Store(StoreOrders),
-    /// To [`ProphetRequest::ShardHeartbeats`].
+    /// Response to [`ProphetRequest::ShardHeartbeats`].
     Shards {
-        /// Steps for the leaders of shards.
+        /// The operator steps to execute on the shards that the store leads.
         orders: Vec<ShardOrder>,
-        /// Whether Prophet's leader is new and needs a heartbeat of every shard, quiet ones included.
+        /// Whether Prophet has a new leader that needs a heartbeat from every shard, including quiesced ones.
         report_all: bool,
     },
-    /// To [`ProphetRequest::Cluster`].
+    /// Response to [`ProphetRequest::Cluster`].
     Cluster {
-        /// The cluster.
+        /// The id of the cluster.
         cluster: ClusterId,
-        /// All shards.
+        /// The routes of all shards.
         routes: Vec<ShardRoute>,
-        /// All stores.
+        /// All stores in the cluster.
         stores: Vec<StoreInfo>,
         /// All Prophet members.
         members: Vec<MemberInfo>,
-        /// The leading member.
+        /// The member that leads Prophet.
         leader: ReplicaId,
-        /// Replicas that are out of service on a store that lives.
+        /// The quarantined replicas on live stores.
         quarantined: Vec<ReplicaId>,
     },
-    /// To [`ProphetRequest::SplitIds`]. The ids are for this split alone.
+    /// Response to [`ProphetRequest::SplitIds`]. The ids may be used for this split only.
     SplitIds {
-        /// The new shard.
+        /// The id of the new shard.
         shard: ShardId,
-        /// Its replicas.
+        /// The ids of the new shard's replicas.
         replicas: Vec<ReplicaId>,
     },
-    /// To [`ProphetRequest::Membership`]: the replicas that were removed.
+    /// Response to [`ProphetRequest::Membership`]: the replicas that were removed.
     Removed(Vec<Removal>),
-    /// To a command of an administrator: the change is decided and begins.
+    /// Response to an administrator's command: Prophet has accepted the change and starts to carry it out.
     Accepted,
-    /// To [`ProphetRequest::Settings`].
+    /// Response to [`ProphetRequest::Settings`].
     Settings(Box<ClusterSettings>),
-    /// To [`ProphetRequest::Operators`].
+    /// Response to [`ProphetRequest::Operators`].
     Operators {
-        /// Under way.
+        /// The operators in progress.
         running: Vec<OperatorInfo>,
-        /// Ended, the latest first.
+        /// The recently finished operators, newest first.
         recent: Vec<OperatorInfo>,
-        /// About stores, the latest first.
+        /// Prophet's recent decisions about stores, newest first.
         decisions: Vec<Decision>,
-        /// Operators that this leader has started.
+        /// The number of operators that the current leader has started.
         total: u64,
     },
-    /// To [`ProphetRequest::Explain`]: sentences.
+    /// Response to [`ProphetRequest::Explain`]: the explanation, as a list of sentences.
     Explained(Vec<String>),
-    /// Unused. It keeps the numbers of later variants.
+    /// Unused. Kept because postcard numbers variants by position.
     Health(Health),
-    /// To [`ProphetRequest::LogEnd`]: term and index of the last entry.
+    /// Response to [`ProphetRequest::LogEnd`]: the term and index of the last log entry.
     LogEnd((u64, u64)),
-    /// Not now; the sender may ask again.
+    /// Prophet cannot serve the request at the moment, and the sender may retry.
     Later(String),
-    /// It did not happen, because the request contradicts what Prophet knows.
+    /// The request had no effect, because it conflicts with Prophet's state.
     Refused(String),
-    /// It may have been decided, or may be yet.
+    /// The outcome is unknown: the request may have been committed, or may still be.
     Unknown(String),
-    /// To [`ProphetRequest::Users`]: all users, by name; `None` if the sender knows them.
+    /// Response to [`ProphetRequest::Users`]: all users sorted by name, or `None` if the sender's list is current.
     Users(Option<Vec<User>>),
-    /// To [`ProphetRequest::Oversight`].
+    /// Response to [`ProphetRequest::Oversight`].
     Oversight(Box<Oversight>),
-    /// To [`ProphetRequest::Policy`]; `None` if the sender knows it.
+    /// Response to [`ProphetRequest::Policy`], with `None` if the sender's copy is current.
     Policy(Option<Box<Policy>>),
-    /// To [`ProphetRequest::Knowledge`].
+    /// Response to [`ProphetRequest::Knowledge`].
     Knowledge(Box<Knowledge>),
-    /// To [`ProphetRequest::Activity`].
+    /// Response to [`ProphetRequest::Activity`]: the splits and merges that the store should execute.
     Boundaries(Vec<BoundaryOrder>),
-    /// To [`ProphetRequest::HotKeys`], the hottest first.
+    /// Response to [`ProphetRequest::HotKeys`], hottest key first.
     HotKeys(Vec<HotKey>),
-    /// To [`ProphetRequest::SlowStores`].
+    /// Response to [`ProphetRequest::SlowStores`].
     SlowStores(Vec<super::SlowStore>),
-    /// To [`ProphetRequest::LastBackup`] and [`ProphetRequest::LastPoint`]: seconds since 1970, if a time was noted.
+    /// Response to [`ProphetRequest::LastBackup`] and [`ProphetRequest::LastPoint`]: the Unix time in seconds, if one
+    /// was recorded.
     LastBackup(Option<u64>),
-    /// To [`ProphetRequest::StoreHeartbeatWithRemnants`], if some of their keys are served.
+    /// Response to [`ProphetRequest::StoreHeartbeatWithRemnants`] if shards serve some keys of the orphaned ranges.
     StoreWithServedKeys(StoreOrders, Vec<ServedKeys>),
-    /// As [`Self::Refused`], with the cause.
+    /// A rejection like [`Self::Refused`], with a cause that the sender can match on.
     RefusedFor(ProphetRefusal, String),
 }
 
 impl ProphetReply {
-    /// The answer to the heartbeat of a store that an administrator has removed.
+    /// Returns the response to a heartbeat from a store that an administrator has removed.
     pub fn store_removed(store: StoreId) -> ProphetReply {
         let text = format!("{store} was removed from the cluster by an administrator");
         ProphetReply::RefusedFor(ProphetRefusal::StoreRemoved, text)
     }
 
-    /// The refusal of a merge at a key inside `shard`.
+    /// Returns the rejection of a merge at a key that lies inside `shard`.
     pub fn no_boundary(shard: ShardId) -> ProphetReply {
         let text = format!("key: no border between two shards is there; it is in {shard}");
         ProphetReply::RefusedFor(ProphetRefusal::NoBoundary, text)
     }
 }
 
-/// The answer to a store's heartbeat.
+/// Prophet's response to a store heartbeat.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct StoreOrders {
     /// All stores and their addresses.
     pub stores: Vec<StoreInfo>,
     /// All Prophet members.
     pub members: Vec<MemberInfo>,
-    /// Shards whose first replica this store must create: no store has reported them yet.
+    /// The shards whose first replica this store must create. No store has reported them yet.
     pub create: Vec<Shard>,
-    /// Shards that this store must recover: no store has reported them yet.
+    /// The recoveries that this store must execute. No store has reported the recovered shards yet.
     pub recover: Vec<Recovery>,
-    /// Shards that have lost their majority, and may have data here: the next heartbeat says whether.
+    /// Shards that have lost their quorum and may have data on this store. The store's next heartbeat reports whether
+    /// they do.
     pub seek: Vec<ShardId>,
     /// The version of the cluster.
     pub version: ClusterVersion,
-    /// The version that the store's data folder must get: all builds know it.
+    /// The cluster version to which the store must raise its data directory. All builds in the cluster support it.
     pub folder: ClusterVersion,
-    /// The settings of the cluster. The store's heartbeat intervals and its shard capacity follow from them.
+    /// The cluster settings, which determine the store's heartbeat intervals and shard capacity.
     pub settings: Box<ClusterSettings>,
 }
 
-/// An order to the leader of a shard. It is void if `conf_ver` has changed since.
+/// Prophet's order to a shard's leader to execute one operator step. The order is ignored if the shard's `conf_ver` has
+/// changed in the meantime.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardOrder {
-    /// The shard.
+    /// The shard to change.
     pub shard: ShardId,
-    /// The membership that it was decided on.
+    /// The membership version on which Prophet based the order.
     pub conf_ver: u64,
-    /// The step.
+    /// The step to execute.
     pub step: ShardStep,
 }
 
 /// One step of an operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ShardStep {
-    /// Adds a learner, or makes a learner a voter.
+    /// Adds a learner, or promotes a learner to voter.
     Put(Peer),
     /// Removes a replica.
     Remove(Peer),
@@ -365,77 +370,77 @@ pub enum ShardStep {
     Lead(Peer),
 }
 
-/// A question whether a replica is still a member.
+/// A query to Prophet whether a replica is still a member of its shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MembershipAsk {
-    /// Its shard.
+    /// The shard that the replica belongs to.
     pub shard: ShardId,
-    /// The replica; zero where the store cannot read the id.
+    /// The id of the replica, or zero if the store cannot read it.
     pub replica: ReplicaId,
-    /// The newest membership that is known to have it.
+    /// The newest membership version known to include the replica.
     pub conf_ver: u64,
 }
 
-/// A command of an administrator.
+/// An administrator's command that changes replicas, stores or Prophet's membership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AdminRequest {
-    /// Transfer the shard's leadership to its voter on that store.
+    /// Transfers the shard's leadership to its voter on the given store.
     TransferLeader(ShardId, StoreId),
-    /// Add a replica of the shard on that store.
+    /// Adds a replica of the shard on the given store.
     AddReplica(ShardId, StoreId),
-    /// Remove the shard's replica on that store.
+    /// Removes the shard's replica on the given store.
     RemoveReplica(ShardId, StoreId),
-    /// Empty the store, and give it nothing new.
+    /// Moves all replicas off the store, and places no new ones on it.
     Drain(StoreId),
-    /// Use the store again.
+    /// Cancels a drain and returns the store to service.
     Undrain(StoreId),
-    /// Remove the store for good. It must be empty.
+    /// Removes the store permanently. The store must be empty.
     RemoveStore(StoreId),
-    /// Give up a store whose data are lost. Its shards go on without it.
+    /// Declares the store's data lost. Its shards continue without it.
     GiveUp(StoreId),
-    /// Remove this member of Prophet's group for good.
+    /// Removes this member from Prophet's group permanently.
     RemoveMember(ReplicaId),
 }
 
-/// An operator as administrators see it.
+/// A description of an operator, for administrators.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OperatorInfo {
-    /// The shard.
+    /// The shard that the operator changes.
     pub shard: ShardId,
     /// The kind of change: `repair`, `balance-leaders`, `balance-shards`, `location`, `admin`.
     pub kind: String,
-    /// Its steps in words.
+    /// A description of each of the operator's steps.
     pub steps: Vec<String>,
-    /// How many of them are done.
+    /// The number of completed steps.
     pub done: u32,
-    /// The reason for it.
+    /// The reason why the operator was started.
     pub reason: String,
-    /// Its end in words; empty while it runs.
+    /// A description of how the operator finished, or empty while it is running.
     pub outcome: String,
-    /// Milliseconds since it began or ended.
+    /// Milliseconds since the operator finished, or since it started if it is still running.
     pub age_ms: u64,
-    /// How it has ended; `None` while it runs.
+    /// How the operator finished, or `None` while it is running.
     pub end: Option<OperatorEnd>,
 }
 
 crate::tagged_fields!(OperatorInfo { untagged: [shard, kind, steps, done, reason, outcome, age_ms], 1 => end });
 
-/// The ways in which an operator ends. Programs see the names of the variants.
+/// The ways in which an operator can finish. Client programs see the variant names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr, strum::EnumString)]
 #[strum(serialize_all = "kebab-case")]
 pub enum OperatorEnd {
-    /// All its steps are done.
+    /// The operator completed all its steps.
     Done,
-    /// The membership of its shard has changed in another way than by its steps.
+    /// The shard's membership was changed by something other than the operator's steps.
     Overtaken,
-    /// Another operator of its shard has begun.
+    /// Another operator was started on the same shard.
     Replaced,
-    /// It was cancelled for another reason.
+    /// The operator was cancelled for any other reason.
     Cancelled,
 }
 
 impl OperatorEnd {
-    /// Its text. That of a cancelled operator is followed by the reason.
+    /// Returns the description of the outcome. For a cancelled operator, the caller appends the reason.
     pub const fn text(self) -> &'static str {
         match self {
             OperatorEnd::Done => "done",
@@ -446,46 +451,46 @@ impl OperatorEnd {
     }
 }
 
-/// A decision about a store, as administrators see it.
+/// A description of a decision that Prophet made about a store, for administrators.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Decision {
-    /// The store, its new state and the reason.
+    /// A message that states the store, its new state and the reason.
     pub what: String,
     /// Milliseconds since the decision.
     pub age_ms: u64,
 }
 
-/// A Prophet node asks to become a member.
+/// A node's request to become a member of Prophet's group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinRequest {
-    /// The new member; its `id` is not known yet.
+    /// The prospective member. Its `id` has not been assigned yet.
     pub member: MemberInfo,
-    /// The newest version that its build knows.
+    /// The newest cluster version that the node's build supports.
     pub build: ClusterVersion,
 }
 
-/// The answer to [`JoinRequest`].
+/// The response to a [`JoinRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JoinReply {
-    /// The node is a member, since now or earlier.
+    /// The node has been added, or was already a member.
     Joined {
-        /// The cluster.
+        /// The id of the cluster.
         cluster: ClusterId,
         /// The new member's id.
         id: ReplicaId,
     },
-    /// Ask the leader, if its address is known.
+    /// The member is not the leader. Contains the leader's address, if known.
     NotLeader(Option<String>),
-    /// Not now; ask again.
+    /// The node cannot join at the moment and should retry.
     Later(String),
-    /// Never: the request contradicts what Prophet knows.
+    /// The request is rejected permanently, because it conflicts with Prophet's state.
     Refused(String),
-    /// Never: the member of this data folder has left for good.
+    /// The request is rejected permanently, because the member with this data directory was removed.
     Removed(String),
 }
 
 impl JoinReply {
-    /// The answer to a data folder whose member has left for good.
+    /// Returns the response to a node whose data directory belongs to a removed member.
     pub fn removed() -> JoinReply {
         JoinReply::Removed("this member was removed from Prophet; with an empty data folder it can join again".into())
     }

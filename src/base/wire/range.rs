@@ -1,4 +1,4 @@
-//! Requests that concern a range of keys, or the boundary between two shards.
+//! Operations on a range of keys, or on the boundary between two shards.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -6,69 +6,71 @@ use serde::{Deserialize, Serialize};
 use super::{Found, Span};
 use crate::types::KeyRange;
 
-/// A request to the shard of a range's first key.
+/// An operation on a key range or a shard boundary, routed to the shard that contains its first key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RangeOp {
-    /// A page as that of a scan, with the revision from which a watch goes on. A page of no rows reads none, and
-    /// reaches to the end of the shard.
+    /// Reads a page like a scan, and also returns the revision from which a watch can continue. With a row limit of
+    /// zero, the page is empty and extends to the end of the shard.
     List {
-        /// The keys.
+        /// The key range to list.
         range: KeyRange,
-        /// Rows at the most.
+        /// Maximum number of rows to return.
         rows_max: u32,
-        /// Bytes of keys and values at the most, about.
+        /// Approximate limit on the total size of the returned keys and values, in bytes.
         bytes_max: u32,
     },
-    /// Removes the keys of a range with one command, as far as this shard has them and none of them is locked.
+    /// Deletes the keys of a range with a single command, up to the end of this shard or the first locked key.
     Delete(KeyRange),
-    /// Merges the shard that begins at this key into the one before it.
+    /// Merges the shard that starts at this key into its left neighbour.
     Merge(Bytes),
-    /// Takes over the keys of a frozen shard.
+    /// Makes the left shard of a merge take over the keys of its frozen right neighbour.
     Absorb {
-        /// A key before those. The request goes to its shard.
+        /// A key to the left of the frozen shard, by which the request is routed.
         via: Bytes,
-        /// The frozen shard.
+        /// The frozen shard to absorb.
         right: Frozen,
-        /// Whether it only asks if the merge is confirmed, and has no rows.
+        /// Whether the request only checks that the merge is confirmed. `right` then has no rows.
         only_asks: bool,
     },
-    /// Makes all later versions of a shard belong to this generation or a later one. The answer names the next shard.
-    /// Since [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
+    /// Makes all future key versions in a shard belong to this generation or a later one. The response contains the
+    /// start of the next shard. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     RaiseGeneration {
-        /// A key of the shard.
+        /// Any key in the shard, by which the request is routed.
         key: Bytes,
-        /// See [`crate::config::ClusterSettings::first_generation`].
+        /// The minimum generation, as in [`crate::config::ClusterSettings::first_generation`].
         generation: u64,
     },
-    /// Asks whether the keys of a [part](RangeAnswer::Part) still have the values that they had at its revision. It is
-    /// a linearizable read. Since [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
+    /// Checks, as a linearizable read, whether the keys of a [scanned page](RangeAnswer::Part) are unchanged since the
+    /// page's revision. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     Check(Span),
 }
 
-/// A shard that takes no more writes, with all that its left neighbour needs of it.
+/// A shard that accepts no more writes because it is being merged, with all the state that its left neighbour needs to
+/// absorb it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Frozen {
-    /// The row of its state machine.
+    /// The encoded row of the shard's state machine.
     pub machine: Bytes,
-    /// Its keys with their rows, ascending.
+    /// The shard's keys and stored rows, in ascending key order.
     pub rows: Vec<(Bytes, Bytes)>,
 }
 
 impl Frozen {
-    /// Bytes of the rows of a shard that may be merged.
+    /// Maximum total size of a shard's rows for the shard to be merged, in bytes.
     pub const BYTES_MAX: u64 = 256 << 10;
 
-    /// Bytes of its keys and rows.
+    /// Returns the total size of the state machine row, the keys and the rows, in bytes.
     pub fn bytes(&self) -> usize {
         self.machine.len() + self.rows.iter().map(|(key, row)| key.len() + row.len()).sum::<usize>()
     }
 }
 
 impl RangeOp {
-    /// The highest generation of a restore. Above it remains as much room for recoveries before versions need 64 bits.
+    /// The highest generation that a restore may set. As many generations remain above it for recoveries before
+    /// versions need 64 bits.
     pub const GENERATION_MAX: u64 = 1 << 18;
 
-    /// The key that decides its shard.
+    /// Returns the key by which the operation is routed.
     pub fn key(&self) -> &[u8] {
         match self {
             RangeOp::List { range, .. } | RangeOp::Delete(range) | RangeOp::Check(Span { range, .. }) => &range.start,
@@ -76,7 +78,7 @@ impl RangeOp {
         }
     }
 
-    /// Its kind, for metrics and logs.
+    /// Returns the name of the operation, for metrics and logs.
     pub fn name(&self) -> &'static str {
         match self {
             RangeOp::List { .. } => "list",
@@ -87,12 +89,12 @@ impl RangeOp {
         }
     }
 
-    /// Whether it changes nothing.
+    /// Returns whether the operation is read-only.
     pub fn is_read(&self) -> bool {
         matches!(self, RangeOp::List { .. } | RangeOp::Check(_))
     }
 
-    /// The bytes of its keys and rows.
+    /// Returns the total size of the operation's keys and rows, in bytes.
     pub fn bytes(&self) -> usize {
         match self {
             RangeOp::List { range, .. } | RangeOp::Delete(range) | RangeOp::Check(Span { range, .. }) => {
@@ -107,41 +109,42 @@ impl RangeOp {
 /// The result of a [`RangeOp`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RangeAnswer {
-    /// A page, which has all keys up to `next` or to the end of the range.
+    /// A page of a listing, which contains all keys up to `next` or to the end of the range.
     Listed {
-        /// Ascending by key.
+        /// The rows, in ascending key order.
         rows: Vec<(Bytes, Found)>,
-        /// The start of the next page; `None` at the end of the range.
+        /// The start key of the next page, or `None` at the end of the range.
         next: Option<Bytes>,
-        /// The revision of the view that the rows come from.
+        /// The revision at which the rows were read.
         revision: u64,
     },
-    /// The whole range is deleted, or the merge is done.
+    /// The whole range has been deleted, or the merge is complete.
     Done,
-    /// The request goes on at this key: the keys before it are deleted, or the shard to absorb begins further right,
-    /// or the last keys of a descending scan lie there.
+    /// The sender must repeat the request at this key. Either the keys before it have been deleted, or the shard to
+    /// absorb starts further right, or the last keys of a descending scan lie there.
     Next(Bytes),
-    /// The keys before this key are deleted, and this key is locked. It needs a removal of its own, which waits for the
-    /// lock owner. The deletion of the range resumes behind the key.
+    /// The keys before this key have been deleted, but this key is locked. The sender must delete it separately, which
+    /// waits for the lock, and then resume the range deletion after it.
     Locked(Bytes),
-    /// The frozen shard is absorbed, but a member of the shard that has it may lack its rows yet.
+    /// The frozen shard has been absorbed, but some replica of the absorbing shard may not have its rows yet.
     Unconfirmed,
-    /// A page of a scan that may be joined with others. Since [`crate::types::ClusterVersion::SAFE_DEFAULTS`], as is
-    /// the next one.
+    /// A page of a scan that can be checked for changes, so that it can be combined with other pages. Requires
+    /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     Part {
-        /// In the order of the scan.
+        /// The keys and values, in scan order.
         rows: Vec<(Bytes, Bytes)>,
-        /// The position of the next page; `None` at the end of the range.
+        /// The position of the next page, or `None` at the end of the range.
         next: Option<Bytes>,
-        /// The revision of the view that the rows come from. `None` if the page has passed a lock: its only key may
-        /// have had a newer value by then.
+        /// The revision at which the rows were read. `None` if the page read past a lock, because its only key may
+        /// already have had a newer value at that revision.
         revision: Option<u64>,
-        /// Whether the page ends before a locked key, for which the next page will wait.
+        /// Whether the page ends just before a locked key, which the next page will wait for.
         ends_at_lock: bool,
     },
-    /// To [`RangeOp::Check`].
+    /// Response to [`RangeOp::Check`]. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     Checked {
-        /// False also if a transaction may be writing a key, or if the replica cannot tell.
+        /// Whether the keys are known to be unchanged. False if a transaction may be writing one of them, or if the
+        /// replica cannot determine it.
         is_unchanged: bool,
     },
 }

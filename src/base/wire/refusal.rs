@@ -1,4 +1,4 @@
-//! Why a request to a shard did not happen.
+//! The reasons why a shard rejects a request. A rejected request had no effect.
 
 use std::fmt;
 
@@ -9,61 +9,61 @@ use crate::{
     types::{ShardId, ShardRoute, StoreId},
 };
 
-/// The answer to a request that did not happen.
+/// The response to a request that was rejected and had no effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
-    /// The cause, by which code decides. The router learns routes from it.
+    /// The cause, for code to match on. The router also updates its routes from it.
     pub cause: RefusalCause,
-    /// An explanation for people; empty where the cause says all.
+    /// A human-readable explanation, or empty if the cause is sufficient.
     pub text: String,
 }
 
 crate::tagged_fields!(Refusal { untagged: [cause, text] });
 
-/// The reason why a request did not happen. The place of a variant is its tag.
+/// The reason why a request was rejected. postcard encodes variants by position, so their order must not change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RefusalCause {
-    /// This replica does not lead. The route names the leader, if it is known.
+    /// The replica is not the leader. The route identifies the leader, if known.
     NotLeader(Box<ShardRoute>),
-    /// The range of the shard has changed. The shards that this store has there now.
+    /// The shard's range has changed. Contains the routes of the store's shards that currently cover those keys.
     StaleEpoch(Vec<ShardRoute>),
-    /// This store has no replica of that shard.
+    /// The store has no replica of the requested shard.
     NoSuchShard(ShardId),
-    /// Too many requests are waiting.
+    /// Too many requests are queued.
     Overloaded,
-    /// The store cannot serve the shard now.
+    /// The store cannot serve the shard at the moment.
     #[default]
     Unavailable,
-    /// The request itself is wrong: it would be refused every time.
+    /// The request is invalid, so any retry would be rejected too.
     Invalid,
     /// The read panicked, as it would on every other store.
     Panicked,
-    /// The key takes no more writes with an id until it has forgotten some.
+    /// The key accepts no more writes with an id until some of its recorded ids have expired.
     KeyIsBusy(Option<BusyKey>),
-    /// A transaction has locked the key for as long as the request could wait.
+    /// A transaction held a lock on the key for as long as the request could wait.
     Locked,
-    /// No replica has a sound copy of a value that the request needs.
+    /// No replica has an intact copy of a value that the request needs.
     Lost,
     /// A disk has no space for the write.
     DiskFull,
-    /// The shard may have executed this number of a client session before.
+    /// The shard may already have executed this sequence number of the client session.
     StaleNumber(StaleNumber),
-    /// The key remembers another request with this `Idempotency-Key`. Since
+    /// The same `Idempotency-Key` was already used for a different request on this key. Requires
     /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     ReusedName,
 }
 
-/// A shard has refused a number of a session, because it may have executed that number before.
+/// Details of a rejected session sequence number, which the shard may already have executed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StaleNumber {
-    /// The lowest number that the shard would have executed.
+    /// The lowest sequence number that the shard would have accepted.
     pub next: u64,
 }
 
-/// A key cannot remember the `Idempotency-Key` of a write for now.
+/// Details of a write that was rejected because the key temporarily cannot record its `Idempotency-Key`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BusyKey {
-    /// The wait until it can.
+    /// The number of seconds to wait before the key can record the id.
     pub seconds: u64,
 }
 
@@ -90,50 +90,51 @@ impl fmt::Display for BusyKey {
 }
 
 impl Refusal {
-    /// A refusal with this cause and this explanation.
+    /// Creates a refusal with the given cause and explanation.
     #[allow(clippy::needless_update, reason = "it fills the fields that a refusal gains later")]
     pub fn new(cause: RefusalCause, text: String) -> Refusal {
         Refusal { cause, text, ..Refusal::blank() }
     }
 
-    /// See [`RefusalCause::Overloaded`].
+    /// Creates a refusal with the cause [`RefusalCause::Overloaded`].
     pub fn overloaded(text: String) -> Refusal {
         Refusal::new(RefusalCause::Overloaded, text)
     }
 
-    /// See [`RefusalCause::Unavailable`].
+    /// Creates a refusal with the cause [`RefusalCause::Unavailable`].
     pub fn unavailable(text: String) -> Refusal {
         Refusal::new(RefusalCause::Unavailable, text)
     }
 
-    /// See [`RefusalCause::Invalid`].
+    /// Creates a refusal with the cause [`RefusalCause::Invalid`].
     pub fn invalid(text: String) -> Refusal {
         Refusal::new(RefusalCause::Invalid, text)
     }
 
-    /// The store has more inputs waiting than it may keep.
+    /// Creates the refusal for a request that does not fit into the store's inbox.
     pub fn inbox_full() -> Refusal {
         Refusal::overloaded("the store's inbox is full".into())
     }
 
-    /// The store came to the request after its deadline.
+    /// Creates the refusal for a request whose deadline passed while it was queued in the store.
     pub fn too_late() -> Refusal {
         Refusal::unavailable("the request waited in this store until its sender gave up".into())
     }
 
-    /// The disk of `store` has only so many bytes `available`.
+    /// Creates the refusal for a write when the disk of `store` has only `available` bytes free, given its `reserve`.
     pub fn disk_full(store: StoreId, available: u64, reserve: u64) -> Refusal {
         let text = format!("the disk of {store} has {available} bytes free; limits.disk-reserve is {reserve}");
         Refusal::new(RefusalCause::DiskFull, text)
     }
 
-    /// The disk of the follower on `store` is full, and the other replicas of `shard` are no majority.
+    /// Creates the refusal for a write when the follower on `store` has a full disk, and the other replicas of `shard`
+    /// do not form a quorum.
     pub fn follower_disk_full(store: StoreId, shard: ShardId) -> Refusal {
         let text = format!("the disk of {store} is full (limits.disk-reserve), so {shard} has no majority with space");
         Refusal::new(RefusalCause::DiskFull, text)
     }
 
-    /// The routes in this refusal.
+    /// Returns the shard routes that the refusal carries, if any.
     pub fn routes(&self) -> &[ShardRoute] {
         match &self.cause {
             RefusalCause::NotLeader(route) => std::slice::from_ref(route.as_ref()),

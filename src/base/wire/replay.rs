@@ -1,52 +1,52 @@
-//! The results of a transaction, as a shard keeps them for its retries.
+//! The results of a transaction, which a shard stores so that it can return them again to a retry.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{Program, Ran, StepResult, WriteId, decode, encode, encoded_bytes};
 
-/// Encoded results, with the keys of their transaction.
+/// The encoded results of a transaction, together with its keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replay(Bytes);
 
 impl Replay {
-    /// Longer results are not kept.
+    /// Maximum encoded size of stored results, in bytes. Larger results are not stored.
     pub const BYTES_MAX: usize = 16 << 10;
 
-    /// The results of `program`, unless they are too long.
+    /// Encodes the results of `program`. Returns `None` if there are none, or if they exceed [`Self::BYTES_MAX`].
     pub fn new(program: &Program, ran: &Ran) -> Option<Replay> {
         let uses = program.sorted_uses();
         let content = (Vec::from_iter(uses.iter().map(|(key, _)| key)), ran.results.as_ref()?);
         (encoded_bytes(&content) <= Replay::BYTES_MAX).then(|| Replay(encode(&content).into()))
     }
 
-    /// The results, if `program` names the same keys. The user of a retry may read those, and could forge the hash by
-    /// which a shard finds the results.
+    /// Returns the stored results, but only if `program` has the same keys. A user could forge the hash by which the
+    /// shard looks up results, so this check limits a retry to keys that the user may read.
     pub fn results(&self, program: &Program) -> Option<Vec<StepResult>> {
         let (keys, results): (Vec<Bytes>, _) = decode(&self.0).ok()?;
         program.sorted_uses().iter().map(|(key, _)| *key).eq(&keys).then_some(results)
     }
 
-    /// Its size.
+    /// Returns the encoded size in bytes.
     pub fn bytes(&self) -> usize {
         self.0.len()
     }
 }
 
-/// The memory of a transaction that a shard is to keep. The first two variants have the bytes of an `Option`, which
-/// released commands and rows have in this place.
+/// What a shard must record about a transaction to recognise its retries. The first two variants encode like an
+/// `Option`, which commands and rows of released builds have in this position.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Remember {
-    /// Nothing.
+    /// Record nothing.
     Nothing,
-    /// Its id, and whether its conditions held.
+    /// Record the transaction's id, and whether its conditions held.
     Branch(WriteId, bool),
-    /// Its results too.
+    /// Record the transaction's id, whether its conditions held, and its results.
     Results(WriteId, bool, Replay),
 }
 
 impl Remember {
-    /// The id, and whether the conditions held.
+    /// Returns the transaction's id and whether its conditions held, unless nothing is to be recorded.
     pub fn branch(&self) -> Option<(WriteId, bool)> {
         match *self {
             Remember::Nothing => None,
@@ -54,7 +54,7 @@ impl Remember {
         }
     }
 
-    /// The results.
+    /// Returns the results to record, if any.
     pub fn replay(&self) -> Option<&Replay> {
         if let Remember::Results(.., replay) = self { Some(replay) } else { None }
     }

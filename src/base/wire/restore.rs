@@ -7,74 +7,76 @@ use serde::{Deserialize, Serialize};
 use super::{Knowledge, MemberInfo, StoreInfo};
 use crate::types::{KeyRange, Shard, StoreId};
 
-/// A waiting node asks another one for its part in a restore.
+/// A query from a node that is waiting for a restore, requesting another node's state in that restore.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct RestoreQuestion {
-    /// The value of `restored`.
+    /// The name of the restore, from the `restored` setting.
     pub name: String,
-    /// The asking store, at its present addresses.
+    /// The querying store, with its current addresses.
     pub from: StoreInfo,
 }
 
-/// The answer to a [`RestoreQuestion`].
+/// The response to a [`RestoreQuestion`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum RestoreAnswer {
-    /// This store runs without that name.
+    /// The responding store is running without this restore name.
     NotWaiting(StoreId),
-    /// The node waits too.
+    /// The responding node is waiting for the same restore.
     Waiting(Box<RestoreReport>),
-    /// This store follows the plan.
+    /// The responding store has already adopted this plan for the restore.
     Decided(StoreId, Box<RestorePlan>),
-    /// This store knows the name from an earlier restore, or from its own first start.
+    /// The responding store has already used this name, in an earlier restore or at its own first start.
     Used(StoreId),
 }
 
-/// The data folder of a waiting node, and all that the node has heard since its start.
+/// The report of a node that is waiting for a restore: the contents of its data directory, and what it has learned
+/// since it started.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct RestoreReport {
-    /// Its store, in its present incarnation.
+    /// The node's store, in its current incarnation.
     pub store: StoreInfo,
-    /// The descriptors of its replicas that have data.
+    /// The shard descriptors of the node's replicas that have data.
     pub replicas: Vec<Shard>,
-    /// Its member of Prophet with term and index of the last entry, if that member has data.
+    /// The node's Prophet member, with the term and index of its last log entry, if that member has data.
     pub member: Option<(MemberInfo, (u64, u64))>,
-    /// The stores, the version and the policy that the folder knows.
+    /// The stores, cluster version and policy recorded in the data directory.
     pub knowledge: Knowledge,
-    /// An id that Prophet had reached, by this folder.
+    /// A value that Prophet's id counter had reached, according to the data directory.
     pub last_id: u64,
-    /// The stores that have called this node, at their present addresses.
+    /// The stores that have queried this node, with their current addresses.
     pub callers: Vec<StoreInfo>,
-    /// The stores that an administrator has given up.
+    /// The stores that an administrator has declared lost.
     pub given_up: BTreeSet<StoreId>,
-    /// The losses that an administrator has accepted.
+    /// The data losses that an administrator has accepted.
     pub accepted: Vec<RestoreLoss>,
 }
 
-/// Keys that may lack writes from before the oldest snapshot.
+/// A key range that may lose writes in a restore, even writes made before the oldest volume snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreLoss {
-    /// The keys.
+    /// The affected key range.
     pub range: KeyRange,
-    /// Whether no folder has them, so that they begin empty.
+    /// Whether no data directory contains the range, so that it starts empty.
     pub is_empty: bool,
 }
 
-/// The decision with which a restore begins.
+/// The plan that the nodes agree on to start a restore from volume snapshots.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct RestorePlan {
-    /// The value of `restored`.
+    /// The name of the restore, from the `restored` setting.
     pub name: String,
-    /// The member of Prophet that goes on alone, under its new id. See [`Self::first_id`].
+    /// The member that continues as Prophet's only member, with its new id. See [`Self::first_id`].
     pub survivor: MemberInfo,
-    /// All stores, the shards that their folders have, the version and the policy. Each store is gone, or has the
-    /// incarnation in which it has waited.
+    /// All stores, the shards in their data directories, the cluster version and the policy. Each store is either
+    /// marked as gone or listed with the incarnation in which it waited for the restore.
     pub knowledge: Knowledge,
-    /// The losses that an administrator has accepted.
+    /// The data losses that an administrator has accepted.
     pub losses: Vec<RestoreLoss>,
 }
 
 impl RestorePlan {
-    /// Replicas and members with a lower id are from the snapshots, and never vote or serve again.
+    /// Returns the first id allocated by the restore. Replicas and members with a lower id come from the volume
+    /// snapshots, and never vote or serve again.
     pub fn first_id(&self) -> u64 {
         self.survivor.id.0
     }

@@ -1,7 +1,8 @@
-//! Decodes keys and values as slices of their log entry. A copy of each would cost every replica two allocations.
-//! serde passes no context to a field, so the thread knows the entry. The decoded bytes are the same either way.
+//! Zero-copy decoding of keys and values, as slices of their raft log entry. Copying them would cost every replica two
+//! allocations per write. serde cannot pass context to a field, so the entry is kept in a thread-local. The decoded
+//! bytes are the same with or without sharing.
 //!
-//! Invariant: a slice keeps its whole entry in memory, so whatever outlasts a request is copied.
+//! Invariant: a slice keeps its whole entry in memory, so anything that outlives a request is copied.
 
 use std::cell::RefCell;
 
@@ -10,11 +11,12 @@ use serde::{Deserialize, Deserializer};
 
 thread_local!(static SOURCE: RefCell<Option<Bytes>> = const { RefCell::new(None) });
 
-/// While it lives, the fields that name a function of this module share the memory of a source.
+/// A guard that enables zero-copy decoding on this thread. While it exists, fields that are deserialized with this
+/// module's functions become slices of the source buffer.
 pub struct Sharing(());
 
 impl Sharing {
-    /// Shares `source` with the fields that this thread decodes from now on.
+    /// Makes the fields that this thread decodes share the memory of `source`, until the guard is dropped.
     pub fn of(source: &Bytes) -> Sharing {
         SOURCE.set(Some(source.clone()));
         Sharing(())
@@ -27,7 +29,7 @@ impl Drop for Sharing {
     }
 }
 
-/// Reads a key or a value.
+/// Deserializes a key or a value, without copying if it lies within the shared source buffer.
 pub(super) fn bytes<'de, D: Deserializer<'de>>(reader: D) -> Result<Bytes, D::Error> {
     SOURCE.with_borrow(|source| {
         let Some(source) = source else { return Bytes::deserialize(reader) };
@@ -37,7 +39,7 @@ pub(super) fn bytes<'de, D: Deserializer<'de>>(reader: D) -> Result<Bytes, D::Er
     })
 }
 
-/// Reads a list of keys, each with a `T`.
+/// Deserializes a list of keys that are each paired with a `T`, sharing the keys' memory like [`bytes()`].
 pub(super) fn keys<'de, D: Deserializer<'de>, T: Deserialize<'de>>(reader: D) -> Result<Vec<(Bytes, T)>, D::Error> {
     #[derive(Deserialize)]
     #[serde(transparent)]

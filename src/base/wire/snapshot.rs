@@ -1,5 +1,5 @@
-//! Snapshots travel from store to store in chunks. Each chunk is acknowledged, so that a broken connection costs one
-//! chunk.
+//! Raft snapshots are sent between stores in chunks. Each chunk is acknowledged, so that only one chunk has to be
+//! resent after a broken connection.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -8,44 +8,44 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{CodecError, RaftMessage, decode, encode};
 use crate::types::{Incarnation, Peer, ShardId};
 
-/// Names a snapshot among those of the sending store.
+/// Identifies a raft snapshot among those sent by one store.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct SnapshotId {
     /// The sending store's incarnation.
     pub incarnation: Incarnation,
-    /// Grows with each snapshot of that incarnation.
+    /// A counter that increases with each snapshot within that incarnation.
     pub number: u64,
 }
 
 /// A row of a snapshot: key and value.
 pub type SnapshotRow = (Vec<u8>, Bytes);
 
-/// Some rows of a snapshot, in the order of their keys.
+/// A chunk of a raft snapshot, containing consecutive rows in key order.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct SnapshotChunk {
-    /// The snapshot.
+    /// The snapshot that the chunk belongs to.
     pub id: SnapshotId,
-    /// The number of the chunk, from zero.
+    /// The zero-based index of the chunk.
     pub number: u32,
-    /// Whether it is the last one.
+    /// Whether this is the snapshot's last chunk.
     pub is_last: bool,
-    /// raft's snapshot message: index, term, membership and the machine's row, without any data.
+    /// The raft snapshot message, with the index, term, membership and state machine row, but no user data.
     pub head: RaftMessage,
-    /// [`SnapshotRow`]s, encoded.
+    /// The encoded list of [`SnapshotRow`]s.
     rows: Bytes,
-    /// Of the encoded rows.
+    /// The checksum of `rows`.
     checksum: u64,
 }
 
 impl SnapshotChunk {
-    /// Chunk `number` of the snapshot `id`.
+    /// Creates chunk `number` of the snapshot `id`, encoding `rows` and computing their checksum.
     pub fn new(id: SnapshotId, number: u32, is_last: bool, head: RaftMessage, rows: &[SnapshotRow]) -> SnapshotChunk {
         let rows = Bytes::from(encode(&rows));
         let checksum = xxh3_64(&rows);
         SnapshotChunk { id, number, is_last, head, rows, checksum }
     }
 
-    /// The rows; an error if they were damaged on the way.
+    /// Decodes the rows. Returns an error if they were corrupted in transit.
     pub fn rows(&self) -> Result<Vec<SnapshotRow>, CodecError> {
         if xxh3_64(&self.rows) != self.checksum {
             return Err(CodecError::Malformed("a snapshot's chunk does not match its checksum".into()));
@@ -53,33 +53,34 @@ impl SnapshotChunk {
         decode(&self.rows)
     }
 
-    /// Bytes of its rows.
+    /// Returns the size of the encoded rows, in bytes.
     pub fn bytes(&self) -> u64 {
         self.rows.len() as u64
     }
 }
 
-/// The receiver's answer to a chunk.
+/// The receiver's acknowledgement of a snapshot chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotAck {
-    /// The shard.
+    /// The shard that the snapshot belongs to.
     pub shard: ShardId,
     /// The receiving replica.
     pub replica: Peer,
-    /// Which snapshot.
+    /// The snapshot that is being acknowledged.
     pub id: SnapshotId,
-    /// How far the receiver is.
+    /// The receiver's progress.
     pub state: SnapshotState,
 }
 
-/// How far the receiver of a snapshot is.
+/// The progress of the replica that receives a raft snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SnapshotState {
-    /// The chunks before this one are staged, durably.
+    /// All chunks before this index are durably staged.
     Has(u32),
-    /// The snapshot is installed, or the replica had all of it already.
+    /// The snapshot is installed, or the replica already had all of its contents.
     Done,
-    /// The receiver takes no chunk of this snapshot: it lacks earlier ones, or cannot take the keys now.
+    /// The receiver rejects this snapshot, because it lacks earlier chunks or cannot accept the key range at the
+    /// moment.
     Refused,
 }
 

@@ -1,6 +1,7 @@
-//! Checks messages from other nodes before a state machine sees them. A decoded message can still contradict itself: a
-//! range that ends before it begins, a shard without replicas, an impossible number, a replica without an id. Such a
-//! message would break an assertion. Long texts are refused too, since Prophet remembers them.
+//! Validates messages from other nodes before a state machine sees them. A message that decodes can still be
+//! inconsistent: a range that ends before it starts, a shard without replicas, an impossibly large number, or a replica
+//! without an id. Such a message would fail an assertion. Overlong strings are rejected too, because Prophet stores
+//! them.
 
 use std::collections::BTreeSet;
 
@@ -13,14 +14,15 @@ use super::{
 };
 use crate::types::{Epoch, KeyRange, Shard, ShardRoute};
 
-/// Ids and counters grow one by one, and sizes are those of a disk. None reaches this number, and the sum of a few of
-/// them does not overflow.
+/// Exclusive upper bound for ids, counters and sizes. No legitimate value reaches it, since ids and counters grow by
+/// one and sizes are limited by the disk. Adding a few values below the bound cannot overflow.
 const NUMBER_MAX: u64 = 1 << 56;
-/// Bytes of the name, the addresses and the labels of a node. Prophet sends those of all nodes to each store.
+/// Maximum total size of a node's name, addresses and labels, in bytes. Limited because Prophet sends these strings for
+/// all nodes to every store.
 const TEXT_BYTES_MAX: usize = 16 << 10;
 
 impl Body {
-    /// Whether the message is consistent in itself.
+    /// Returns whether the message is internally consistent, and so is safe to pass to a state machine.
     pub fn is_sound(&self) -> bool {
         match self {
             Body::Raft(message) => raft(message),
@@ -32,7 +34,7 @@ impl Body {
             Body::Addresses(own) => store(own),
             Body::AskAddresses | Body::Fullness(_) | Body::MemberReplaced(_) => true,
             Body::ChunkAck(_) | Body::Alive { .. } | Body::Confirm(_) | Body::MemberRemoved(_) => true,
-            // Offsets to this clock are signed, and must not overflow.
+            // Bound the clock, because offsets from it are signed and must not overflow.
             Body::AliveAt { unix_millis, .. } => *unix_millis < 1 << 60,
             Body::Request { request, .. } => match request {
                 Request::Data(request) => data_request(request),
@@ -95,17 +97,18 @@ impl Body {
 }
 
 impl Shard {
-    /// Whether the descriptor is consistent in itself.
+    /// Returns whether the shard descriptor is internally consistent.
     pub fn is_sound(&self) -> bool {
         shard(self)
     }
 }
 
+/// Returns whether an id, counter or size is within the plausible range.
 fn number(number: u64) -> bool {
     number < NUMBER_MAX
 }
 
-/// Whether this is an id that was given. Zero means "not yet known".
+/// Returns whether `id` is a valid assigned id. Zero means "not yet known".
 fn id(id: u64) -> bool {
     id != 0 && number(id)
 }
@@ -150,7 +153,8 @@ fn operation(op: &Op) -> bool {
     }
 }
 
-/// The primary lock is one more key, and is not among those that a decision settles.
+/// Validates a transaction operation. The key limits allow one extra key for the primary lock, which must not be among
+/// the keys that a [`TxnOp::Decide`] settles.
 fn transaction(op: &TxnOp) -> bool {
     let are_keys_sound =
         |max: usize| op.keys().is_sorted_by(|a, b| a < b) && (1..=max + 1).contains(&op.keys().count());
@@ -165,7 +169,7 @@ fn transaction(op: &TxnOp) -> bool {
         TxnOp::Resolve(owner) | TxnOp::Inquire(owner, _) => number(owner.id.number),
         TxnOp::Commit(owner, program, locked) => {
             let keys = program.sorted_uses();
-            // The locked keys are the first and the last ones of the program.
+            // The locked keys must form a prefix and a suffix of the program's sorted keys.
             let is_same = |((key, _), (locked, _)): &(&(&Bytes, _), &(Bytes, _))| *key == locked;
             let before = keys.iter().zip(locked).take_while(is_same).count();
             let after = keys[before..].iter().rev().zip(locked[before..].iter().rev()).take_while(is_same).count();
@@ -184,7 +188,7 @@ fn route(route: &ShardRoute) -> bool {
     shard(&route.shard) && number(route.term)
 }
 
-/// The id of Prophet's own group is zero.
+/// Validates a raft message. The shard id may be zero, which denotes Prophet's own group.
 fn raft(message: &RaftMessage) -> bool {
     let RaftMessage { shard, from, to, epoch: known, range: own, .. } = message;
     let names_both = id(from.replica.0) && id(to.replica.0);
@@ -213,11 +217,12 @@ fn member(member: &MemberInfo) -> bool {
     number(member.id.0) && are_short([name, peer_address, client_url, rpc_address])
 }
 
-/// A node that wants to join has no id yet; all others have one.
+/// Validates a member that must already have an id. Only a node that is still joining has none.
 fn known_member(info: &MemberInfo) -> bool {
     id(info.id.0) && member(info)
 }
 
+/// Returns whether the total length of `texts` is within [`TEXT_BYTES_MAX`].
 fn are_short<'a>(texts: impl IntoIterator<Item = &'a String>) -> bool {
     texts.into_iter().map(String::len).sum::<usize>() <= TEXT_BYTES_MAX
 }

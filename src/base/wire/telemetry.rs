@@ -1,4 +1,5 @@
-//! The samples and events that nodes copy from each other, so that the console can explain the past of a dead node.
+//! The load samples and events that nodes replicate from each other, so that the console can show a node's history even
+//! after the node has died.
 
 use std::collections::BTreeMap;
 
@@ -6,45 +7,45 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::{Incarnation, NodeToken, StoreId};
 
-/// One run of a node's process.
+/// Identifies one run of a node's process, from its start to its exit.
 pub type RunId = (NodeToken, Incarnation);
 
-/// For each run, the number of the last record that a reader has.
+/// The sequence number of the last record that a reader has, for each run of a node.
 pub type TelemetryCursor = BTreeMap<RunId, u64>;
 
-/// The records behind a [`TelemetryCursor`], or the first of them.
+/// A page of the records that follow a [`TelemetryCursor`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TelemetryPage {
     /// The sender's store.
     pub store: StoreId,
-    /// The sender's monotonic clock, in milliseconds. All times of the page are by that clock, and are negative before
-    /// its start. The receiver converts them to its own, so the wall clocks of nodes need not agree.
+    /// The sender's monotonic clock, in milliseconds. All times in the page use this clock, and are negative if they
+    /// precede its start. The receiver converts them to its own clock, so the nodes' wall clocks need not agree.
     pub now: i64,
-    /// The runs that have such records, each with its records in ascending order of their numbers.
+    /// The runs that have new records, each with its records in ascending order of sequence number.
     pub runs: Vec<(RunInfo, Vec<Record>)>,
 }
 
-/// The description of a run.
+/// A description of one run of a node's process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunInfo {
-    /// The run.
+    /// The id of the run.
     pub id: RunId,
-    /// The node's store; none before it has registered.
+    /// The node's store, or zero if it has not registered yet.
     pub store: StoreId,
     /// The node's name.
     pub name: String,
-    /// The version of its program.
+    /// The version of the node's binary.
     pub version: String,
-    /// The time of its start.
+    /// The start time of the run, in milliseconds on the clock of [`TelemetryPage::now`].
     pub started: i64,
 }
 
-/// A sample or an event of a run.
+/// A telemetry record: one load sample or event from a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    /// Counts the records of the run, from 1.
+    /// The record's sequence number within the run, starting at 1.
     pub number: u64,
-    /// The time of the event, or of the end of the sample.
+    /// The time of the event or the end of the sample, in milliseconds on the clock of [`TelemetryPage::now`].
     pub at: i64,
     /// The sample or the event.
     pub content: Recorded,
@@ -53,54 +54,54 @@ pub struct Record {
 /// The content of a [`Record`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Recorded {
-    /// A sample.
+    /// A periodic sample of the node's load.
     Sample(LoadSample),
-    /// An event of the timeline, with a sentence for administrators.
+    /// An event for the console's timeline, with a message for administrators.
     Event(EventKind, String),
 }
 
 /// The load of a node since its previous sample.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoadSample {
-    /// The time since the previous sample.
+    /// The time since the previous sample, in milliseconds.
     pub window_ms: u32,
-    /// The requests in each bucket of the latency histogram, without the empty buckets at its end.
+    /// The number of requests in each bucket of the latency histogram. Trailing empty buckets are omitted.
     pub requests: Vec<u32>,
-    /// The requests that were refused, or whose outcome is unknown.
+    /// The number of requests that were rejected or had an unknown outcome.
     pub errors: u32,
-    /// The CPU time of the process.
+    /// The CPU time that the process used during the sample, in milliseconds.
     pub cpu_ms: u32,
-    /// Bytes of the process in RAM.
+    /// The resident memory of the process, in bytes.
     pub memory: u64,
-    /// Bytes that clients may still write; `None` before the disk was measured.
+    /// The disk space available for client writes in bytes, or `None` if the disk has not been measured yet.
     pub available: Option<u64>,
 }
 
-/// The kind of an event. Each kind has its own limits, so that a flood of one displaces no other.
+/// The kind of a timeline event. Each kind has its own limits, so that a flood of one kind cannot evict the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum EventKind {
-    /// A node has started, has stopped answering, or answers again.
+    /// A node has started, stopped responding, or resumed responding.
     Node,
     /// A node has become the leader of Prophet or of shards.
     Election,
-    /// A replica was quarantined, or an operator repairs a shard.
+    /// A replica was quarantined, or an operator is repairing a shard.
     Repair,
-    /// Another operator moves a replica or a leader.
+    /// An operator is moving a replica or a leader, for a reason other than repair.
     Move,
-    /// Another decision of Prophet, such as that a node is slow or down.
+    /// Any other decision by Prophet, such as marking a node as slow or down.
     Decision,
-    /// A command of an administrator.
+    /// An administrator has issued a command.
     Command,
     /// An outage of shards has begun or ended.
     Outage,
     /// A shard has split.
     Split,
-    /// A shard has taken in its neighbour.
+    /// A shard has absorbed its neighbour.
     Merge,
 }
 
 impl EventKind {
-    /// Its name in the API.
+    /// Returns the name of the kind, as shown in the API.
     pub fn name(self) -> &'static str {
         match self {
             EventKind::Node => "node",

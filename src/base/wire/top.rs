@@ -1,4 +1,4 @@
-//! The origin of a node's load, and its slow requests.
+//! Reports on where a node's load comes from, and on its slow requests.
 
 use std::time::Duration;
 
@@ -7,69 +7,69 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::{ShardId, StoreId};
 
-/// The requests of clients that a node has answered lately.
+/// A summary of the client requests that a node has served recently: the busiest sources, and the slow requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Top {
-    /// The time over which they were counted.
+    /// The period over which the requests were counted.
     pub window: Duration,
-    /// The busiest users, addresses and keys, by requests and by bytes.
+    /// Three lists, of the busiest users, client addresses and keys. Each has the top entries by requests and by bytes.
     pub busiest: [Vec<Busy>; 3],
-    /// The latest first.
+    /// The recent slow requests, newest first.
     pub slow: Vec<SlowRequest>,
 }
 
-/// The shards that a node's clients have used lately.
+/// The number of recent client requests on a node, by shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardLoad {
-    /// The time over which the requests were counted.
+    /// The period over which the requests were counted.
     pub window: Duration,
-    /// The requests whose first key is in each shard, about.
+    /// The approximate number of requests for each shard. A request counts for the shard of its first key.
     pub requests: Vec<(ShardId, u64)>,
 }
 
-/// A user, an address or a key.
+/// The load caused by one user, client address or key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Busy {
-    /// Its name.
+    /// The user name, client address or key.
     pub name: Bytes,
-    /// Its requests, about.
+    /// The approximate number of requests.
     pub requests: u64,
-    /// Their bytes of keys and values, in both directions.
+    /// The size of the keys and values in those requests and their responses, in bytes.
     pub bytes: u64,
 }
 
 /// A request that took longer than `limits.slow-request`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlowRequest {
-    /// Numbers those of a node.
+    /// The sequence number of this entry among the node's slow requests.
     pub id: u64,
-    /// Its beginning, since 1970.
+    /// The start time of the request, since the Unix epoch.
     pub began: Duration,
-    /// Its time.
+    /// The duration of the request.
     pub took: Duration,
-    /// As in the metrics.
+    /// The kind of request, as labelled in the metrics.
     pub kind: String,
-    /// Likewise.
+    /// The outcome of the request, as labelled in the metrics.
     pub outcome: String,
-    /// The name of its user; empty without users.
+    /// The name of the requesting user, or empty if the cluster has no users.
     pub user: String,
-    /// The host of its client.
+    /// The client's host.
     pub address: String,
-    /// Its first key, or the beginning of that.
+    /// The first key of the request, possibly truncated.
     pub key: Bytes,
-    /// The way of its request to the shard of that key, if that was slow.
+    /// A breakdown of the time spent on the shard that contains `key`, if that part of the request was slow.
     pub tries: Option<SlowTries>,
 }
 
-/// The parts of the time of a request to one shard.
+/// A breakdown of the time that a slow request spent on its attempts to reach one shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlowTries {
-    /// It waited behind other costly requests of its node.
+    /// The time spent queued behind other expensive requests on the same node.
     pub queued: Duration,
-    /// The tries before the last one, and their time with the pauses.
+    /// The number of attempts before the last one, and their total duration including backoff.
     pub earlier: (u32, Duration),
-    /// The reason why the try before was not the last.
+    /// The error that caused the last retry.
     pub why: String,
-    /// The store of the last try, and the time for which its answer was awaited.
+    /// The store that received the last attempt, and the time spent waiting for its response.
     pub last: (StoreId, Duration),
 }

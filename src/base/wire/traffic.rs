@@ -1,4 +1,4 @@
-//! The counts of a node's requests, from which the console draws its charts.
+//! A node's request counters, from which the console draws its charts.
 
 use std::time::Duration;
 
@@ -6,17 +6,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::{Incarnation, StoreId};
 
-/// The requests of clients that a node has answered since its start. Rates follow from the difference of two of these.
+/// Cumulative counters of the client requests that a node has served since it started. Rates are computed from the
+/// difference between two readings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Traffic {
     /// The node's store.
     pub store: StoreId,
-    /// Counts and clock are comparable within one incarnation only.
+    /// The node's incarnation. Counters and clock readings are comparable only within one incarnation.
     pub incarnation: Incarnation,
-    /// The node's monotonic clock when it counted.
+    /// The node's monotonic clock at the time of the reading.
     pub clock: Duration,
-    /// The number of all requests.
+    /// The total number of requests.
     pub requests: u64,
-    /// Ascending times, each with the number of requests that took at most that long.
+    /// A cumulative latency histogram: ascending bounds, each with the number of requests that took at most that long.
     pub within: Vec<(Duration, u64)>,
 }

@@ -1,7 +1,7 @@
-//! The requests of transactions to shards. See src/service/txn/README.md.
+//! The requests that transaction coordinators send to shards. See src/service/txn/README.md.
 //!
-//! The keys of a request ascend, and it goes to the shard of the first one. A shard takes as many as it has, or as fit
-//! into one command, and says how many. So no sender needs exact routes.
+//! The keys of a request are sorted, and the request is routed to the shard of the first key. The shard processes as
+//! many keys as it owns and as fit into one command, and reports how many. Senders therefore do not need exact routes.
 
 use std::{fmt, ops::Range, time::Duration};
 
@@ -11,17 +11,17 @@ use serde::{Deserialize, Serialize};
 use super::{Change, Found, Judged, KEYS_MAX, KeyUse, Program, Ran, Remember, Replay, Slot, Step, WriteId, shared};
 use crate::types::{ClusterVersion, Incarnation, ShardId, StoreId};
 
-/// Steps of a program that may copy a value before it counts as multiplying them.
+/// The number of steps that may copy a value before [`TxnOp::may_multiply`] reports the program.
 const COPIES_MAX: usize = 4;
 
-/// One try of a transaction, and the node that coordinates it.
+/// Identifies one attempt of a transaction, and the node that coordinates it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TxnId {
-    /// Grows with each try of that node.
+    /// A counter that increases with each transaction attempt on the coordinating node.
     pub number: u64,
-    /// The node's store.
+    /// The store of the coordinating node.
     pub store: StoreId,
-    /// Its incarnation.
+    /// The incarnation of the coordinating node.
     pub incarnation: Incarnation,
 }
 
@@ -34,46 +34,48 @@ impl fmt::Display for TxnId {
 /// The transaction that owns the lock on a key.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct LockOwner {
-    /// Its id.
+    /// The id of the transaction.
     pub id: TxnId,
-    /// The key of the transaction's primary lock, a private row that decides between commit and abort.
+    /// The key of the transaction's primary lock, an internal row that determines whether the transaction has
+    /// committed.
     #[serde(deserialize_with = "shared::bytes")]
     pub primary: Bytes,
 }
 
-/// A key as a transaction finds it.
+/// The state of a key as observed by a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Seen {
-    /// `None` where it is missing.
+    /// The key's value, version and TTL, or `None` if the key does not exist.
     pub found: Option<Found>,
-    /// The Unix time in milliseconds at which the key's TTL ends, if a client has named one.
+    /// The key's expiry as Unix time in milliseconds, if a client specified it as an absolute time.
     pub unix_end: Option<u64>,
-    /// The revision of the key's shard. Where the key is locked for a write, the version that the write gives it.
+    /// The revision of the key's shard. If the key is locked for a write, this is the version reserved for that write.
     pub revision: u64,
-    /// The key was not removed after this revision.
+    /// An upper bound on the revision at which the key was last deleted.
     pub removed: u64,
-    /// Whether a transaction may have written the key without that showing yet, or the key's TTL is over. Never
-    /// set for the owner of the key's lock.
+    /// Whether the observed state may be stale, because a transaction may have a write to the key that is not visible
+    /// yet, or because the key's TTL has expired. Never set for the transaction that holds the lock.
     pub is_in_doubt: bool,
-    /// The Unix time in milliseconds by the shard's clock, in the answer to [`TxnOp::LookWithTime`] or [`TxnOp::Lock`]
-    /// since [`ClusterVersion::SAFE_DEFAULTS`]. A reply carries it once for all keys, and no log has it.
+    /// The shard's Unix time in milliseconds. Set in responses to [`TxnOp::LookWithTime`] and [`TxnOp::Lock`] from
+    /// [`ClusterVersion::SAFE_DEFAULTS`] on. A response carries it once for all keys, and it is never written to the
+    /// raft log.
     #[serde(skip)]
     pub unix_time: Option<u64>,
 }
 
 impl Seen {
-    /// The bytes of its value.
+    /// Returns the size of the observed value in bytes.
     pub fn bytes(&self) -> usize {
         self.found.as_ref().map_or(0, |found| found.value.len())
     }
 
-    /// The slot of a key that was found like this.
+    /// Creates the evaluation slot for `key` from the observed state.
     pub fn slot(&self, key: &Bytes) -> Slot {
         Slot { key: key.clone(), found: self.found.clone(), next_version: self.revision, change: None }
     }
 
-    /// Whether the key was not written since `earlier`. A missing key may be called changed without cause, after
-    /// many removals in its shard, a split, or the start of its leader's node.
+    /// Returns whether the key has not been written since the `earlier` observation. A missing key may be falsely
+    /// reported as changed after many deletes in its shard, a split, or a restart of the leader's node.
     pub fn is_unchanged_since(&self, earlier: &Seen) -> bool {
         match (&earlier.found, &self.found) {
             (Some(earlier), Some(found)) => earlier.version == found.version,
@@ -86,88 +88,93 @@ impl Seen {
 /// The effect of a committed transaction on one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Effect {
-    /// The version that the lock has reserved.
+    /// The version that the transaction's lock has reserved for the key.
     pub version: u64,
-    /// The change of the value, if there is one.
+    /// The change to the key, if any.
     pub change: Option<Change>,
-    /// The memory of the transaction, for its retries.
+    /// What the shard must record to recognise retries of the transaction.
     pub remember: Remember,
 }
 
 impl Effect {
-    /// A change that leaves no memory for retries.
+    /// Creates an effect that applies `change` and records nothing for retries.
     pub fn of(version: u64, change: Change) -> Effect {
         Effect { version, change: Some(change), remember: Remember::Nothing }
     }
 
-    /// The bytes of its value and its results.
+    /// Returns the total size of the written value and the recorded results, in bytes.
     pub fn bytes(&self) -> usize {
         self.change.as_ref().map_or(0, Change::bytes) + self.remember.replay().map_or(0, Replay::bytes)
     }
 }
 
-/// Keys to release, each after its effect if it has one.
+/// The keys to unlock, each with the effect to apply first, if any.
 pub type Settlements = Vec<(Bytes, Option<Effect>)>;
 
-/// The request to lock keys.
+/// A transaction's request to lock keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Take {
-    /// The transaction.
+    /// The transaction that requests the locks.
     pub owner: LockOwner,
-    /// The keys, and the primary lock if it is among them.
+    /// The keys to lock, each with its kind of access. May include the key of the primary lock.
     #[serde(deserialize_with = "shared::keys")]
     pub keys: Vec<(Bytes, KeyUse)>,
-    /// What the request does if a key is locked already. If set, it locks the keys before that key, or waits if there
-    /// are none. Otherwise it locks nothing.
+    /// Whether to wait for a key that is already locked. If set, the request locks the keys before that key, or waits
+    /// if there are none. If not set, a conflict locks nothing.
     pub waits: bool,
-    /// An id to look up, and the key that would remember it.
+    /// The write id to check for an earlier attempt, with the key whose row would have recorded it.
     pub write_id: Option<(Bytes, WriteId)>,
-    /// Whether the transaction may write a value. A nearly full disk refuses it then.
+    /// Whether the transaction may write a value, in which case a store with a nearly full disk rejects the request.
     pub may_grow: bool,
 }
 
-/// A request of a transaction.
+/// An operation of the transaction protocol, executed by one shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TxnOp {
-    /// Evaluate a program, if the shard has all its keys. With an id, its copies change nothing.
+    /// Evaluates a program whose keys are all in this shard. With an id, retries are deduplicated.
     Run(Program, Option<WriteId>),
-    /// Read keys at one moment. The flag asks for the value.
+    /// Reads keys atomically, without locking them. Each flag specifies whether to return that key's value.
     Look(Vec<(Bytes, bool)>),
-    /// Lock keys, and read them.
+    /// Locks keys and reads them.
     Lock(Take),
-    /// Commit: the primary lock keeps all effects, and the keys of its shard are settled.
+    /// Commits the transaction: stores all effects in the primary lock, and applies and unlocks the keys in the same
+    /// shard.
     Decide(LockOwner, #[serde(deserialize_with = "shared::keys")] Settlements),
-    /// Write and release keys.
+    /// Applies the transaction's effects to keys, and unlocks them.
     Settle(TxnId, #[serde(deserialize_with = "shared::keys")] Settlements),
-    /// Abort, unless the transaction is committed.
+    /// Aborts the transaction, unless it has already committed.
     Resolve(LockOwner),
-    /// Release the primary locks of transactions whose writes are all settled.
+    /// Removes the primary locks of transactions whose writes have all been applied.
     Forget(#[serde(deserialize_with = "shared::keys")] Vec<(Bytes, TxnId)>),
-    /// Take the primary lock, lock some adjacent keys of a program, evaluate it, and decide, all in one command. The
-    /// transaction has locked the other keys already, and sends what it found in them. A retry would evaluate the
-    /// program again, so the command is sent only once.
+    /// Takes the primary lock, locks a contiguous run of the program's keys, evaluates the program and commits, all in
+    /// one command. The transaction has already locked the other keys, and sends their observed state. The command is
+    /// never retried, because a retry would evaluate the program again.
     Commit(LockOwner, Program, #[serde(deserialize_with = "shared::keys")] Vec<(Bytes, Seen)>),
-    /// As [`TxnOp::Settle`], for several transactions. Two of them may name the same key.
+    /// Applies effects and unlocks keys like [`TxnOp::Settle`], but for several transactions. The same key may occur
+    /// for more than one of them.
     SettleMany(#[serde(deserialize_with = "shared::keys")] Vec<(Bytes, (TxnId, Option<Effect>))>),
-    /// As [`TxnOp::Resolve`], and tell whether a [`TxnOp::Decide`] or a [swap](TxnOp::is_swap) has committed, also if
-    /// its primary lock is gone. The commit would have left the shard at this revision or a later one.
+    /// Aborts an uncommitted transaction like [`TxnOp::Resolve`], and reports whether a [`TxnOp::Decide`] or a
+    /// [swap](TxnOp::is_swap) has committed, even if the primary lock is gone. The number is a lower bound on the
+    /// shard's revision after such a commit.
     Inquire(LockOwner, u64),
-    /// If the conditions of a program hold, run its steps one after the other, each as a write of its own. It ends
-    /// before a step that fails, unless that is the first one. The answer has the results of the steps that are done.
-    /// Conditions need [`ClusterVersion::SAFE_DEFAULTS`], and there is no other branch.
+    /// Runs a program's steps in order, each as a separate write, if its conditions hold. Execution stops before a
+    /// failing step, unless that is the first step, and the response has the results of the completed steps. The
+    /// program has no `otherwise` branch, and conditions require [`ClusterVersion::SAFE_DEFAULTS`].
     RunSteps(Program),
-    /// As [`TxnOp::Look`], with [`Seen::unix_time`]. Only the leader answers it.
+    /// Reads keys like [`TxnOp::Look`], and also returns [`Seen::unix_time`]. Served only by the leader.
     LookWithTime(Vec<(Bytes, bool)>),
 }
 
 impl TxnOp {
-    /// The first version of a cluster whose nodes know it, from [`ClusterVersion::OLDEST`] on.
+    /// Returns the first cluster version in which all nodes support the operation, or [`ClusterVersion::OLDEST`] if
+    /// that is later.
     pub fn since(&self) -> ClusterVersion {
         match self {
             TxnOp::LookWithTime(_) => ClusterVersion::SAFE_DEFAULTS,
             TxnOp::RunSteps(program) if !program.conditions.is_empty() => ClusterVersion::SAFE_DEFAULTS,
             TxnOp::Decide(_, keys) if keys.len() > KEYS_MAX + 1 => ClusterVersion::SAFE_DEFAULTS,
-            // A transaction decides and settles only with an id that it has locked its keys with.
+            // `Decide` and `Settle` need no such check: they only carry an id that the transaction has already used in
+            // `Lock`.
             TxnOp::Run(_, Some(id)) | TxnOp::Lock(Take { write_id: Some((_, id)), .. }) if id.has_name() => {
                 ClusterVersion::SAFE_DEFAULTS
             }
@@ -175,13 +182,13 @@ impl TxnOp {
         }
     }
 
-    /// Whether this is a [`TxnOp::Commit`] without earlier locks. Such a swap counts as committed if its conditions
-    /// hold.
+    /// Returns whether this is a *swap*: a [`TxnOp::Commit`] without previously locked keys. A swap counts as committed
+    /// if its conditions hold.
     pub fn is_swap(&self) -> bool {
         matches!(self, TxnOp::Commit(.., locked) if locked.is_empty())
     }
 
-    /// The program that its shard evaluates.
+    /// Returns the program that the shard evaluates for this operation, if any.
     pub fn program(&self) -> Option<&Program> {
         match self {
             TxnOp::Run(program, _) | TxnOp::RunSteps(program) | TxnOp::Commit(_, program, _) => Some(program),
@@ -189,7 +196,7 @@ impl TxnOp {
         }
     }
 
-    /// The key whose shard gets it.
+    /// Returns the key by which the operation is routed.
     pub fn key(&self) -> &[u8] {
         let first = match self {
             TxnOp::Decide(owner, _) | TxnOp::Resolve(owner) | TxnOp::Inquire(owner, _) | TxnOp::Commit(owner, ..) => {
@@ -201,6 +208,7 @@ impl TxnOp {
         first.map_or(&[], |key| key)
     }
 
+    /// Returns the key at index `place` in the operation's explicit key list, if it has such a list.
     fn listed_key(&self, place: usize) -> Option<&Bytes> {
         match self {
             TxnOp::Look(keys) | TxnOp::LookWithTime(keys) => keys.get(place).map(|(key, _)| key),
@@ -212,7 +220,8 @@ impl TxnOp {
         }
     }
 
-    /// The keys that the request names, without those of its [`LockOwner`] and those that a commit has found.
+    /// Returns the keys that the operation accesses. Excludes the primary key in its [`LockOwner`], and the keys that a
+    /// [`TxnOp::Commit`] has locked beforehand.
     pub fn keys(&self) -> impl Iterator<Item = &Bytes> {
         let locked = if let TxnOp::Commit(.., locked) = self { &locked[..] } else { &[] };
         let named = self.program().into_iter().flat_map(Program::named_keys);
@@ -220,7 +229,7 @@ impl TxnOp {
         (0..).map_while(|place| self.listed_key(place)).chain(named)
     }
 
-    /// The bytes of its keys and values.
+    /// Returns the total size of the operation's keys and values, in bytes.
     pub fn bytes(&self) -> usize {
         let values = match self {
             TxnOp::Run(program, _) | TxnOp::RunSteps(program) => return program.bytes(),
@@ -238,7 +247,7 @@ impl TxnOp {
         values + self.keys().map(Bytes::len).sum::<usize>()
     }
 
-    /// Whether it may make or return many more bytes than it and its rows have.
+    /// Returns whether the operation may write or return far more bytes than the request and its rows contain.
     pub fn may_multiply(&self) -> bool {
         match self {
             TxnOp::Run(program, _) | TxnOp::Commit(_, program, _) => {
@@ -249,7 +258,7 @@ impl TxnOp {
         }
     }
 
-    /// Whether it ends a transaction.
+    /// Returns whether the operation commits, aborts or cleans up a transaction that has already taken its locks.
     pub fn is_ending(&self) -> bool {
         matches!(
             self,
@@ -262,8 +271,8 @@ impl TxnOp {
         )
     }
 
-    /// Whether it begins a transaction that may add bytes. A nearly full disk takes all others, so that keys can be
-    /// removed and none stays locked.
+    /// Returns whether the operation starts a transaction that may use more disk space. A store with a nearly full disk
+    /// accepts all other operations, so that keys can still be deleted and no key stays locked.
     pub fn may_grow(&self) -> bool {
         match self {
             TxnOp::Run(program, id) => id.is_some_and(WriteId::is_kept_in_row) || !program.only_removes(),
@@ -277,42 +286,44 @@ impl TxnOp {
 /// The result of a [`TxnOp`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TxnAnswer {
-    /// The program is evaluated.
+    /// The program was evaluated, with this result.
     Ran(Ran),
-    /// What the first keys of the request contain. A [`TxnOp::Lock`] has locked these keys.
+    /// The state of a prefix of the requested keys. For [`TxnOp::Lock`], these are the keys that were locked.
     Seen(Vec<Seen>),
-    /// An earlier request with this id is remembered. Nothing is locked.
+    /// An earlier request with the same id was already executed, with this result. No key was locked.
     Remembered(Judged),
-    /// Nothing happened, because another transaction has locked a key.
+    /// The request had no effect, because another transaction holds a lock on one of the keys.
     Conflict,
-    /// Nothing happened, because the keys do not fit into one command of this shard.
+    /// The request had no effect, because its keys cannot be handled by a single command in this shard.
     Spans,
-    /// Nothing happened, because primary locks up to this number are refused.
+    /// The request had no effect, because the shard rejects primary locks of transactions numbered up to this fence.
     Fenced(u64),
     /// The transaction is committed.
     Decided {
-        /// The places of the keys that are settled.
+        /// The indexes of the keys that were written and unlocked along with the commit.
         settled: Range<usize>,
-        /// Whether the primary lock stays until the other keys are settled.
+        /// Whether the primary lock remains until the other keys have been written and unlocked.
         has_primary: bool,
     },
-    /// So many of the first keys are settled.
+    /// The number of keys, from the start of the request, that were written and unlocked.
     Settled(usize),
-    /// The transaction is committed, and these keys may lack their effects.
+    /// The transaction is committed, and these effects may not have been applied yet.
     Committed(Settlements),
-    /// There is no primary lock, and there will be no new one: the transaction is aborted, or it is over.
+    /// The primary lock does not exist and can no longer be created: the transaction has been aborted or has finished.
     NoPrimaryLock,
-    /// The program is evaluated and committed, and the keys that were locked before are to be settled. If one of them
-    /// has an effect, there is a primary lock.
+    /// The program was evaluated and committed, and the coordinator must still settle the previously locked keys. A
+    /// primary lock exists if any of those keys has an effect.
     Concluded(Ran, Settlements),
-    /// Whether the transaction has committed; `None` if the leader does not remember. It cannot commit any more.
+    /// Whether the transaction has committed, or `None` if the leader no longer knows. The transaction cannot commit
+    /// after this response.
     Outcome(Option<bool>),
-    /// As [`TxnAnswer::Remembered`]: whether the conditions of the earlier request held, and its results.
+    /// An earlier request with the same id was already executed, as with [`TxnAnswer::Remembered`]. Contains whether
+    /// its conditions held, and its stored results.
     Replayed(bool, Replay),
 }
 
 impl TxnAnswer {
-    /// Gives the keys that it has seen the Unix time of their shard.
+    /// Sets the shard's Unix time on each observed key in the response.
     pub fn set_unix_time(&mut self, unix_time: u64) {
         if let TxnAnswer::Seen(keys) = self {
             for seen in keys {
@@ -322,13 +333,13 @@ impl TxnAnswer {
     }
 }
 
-/// Keys of one shard that a transaction has kept locked for longer than it should need.
+/// A transaction that has held locks in one shard for longer than it should need.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LongLock {
-    /// The transaction.
+    /// The transaction that holds the locks.
     pub id: TxnId,
-    /// The shard.
+    /// The shard that contains the locked keys.
     pub shard: ShardId,
-    /// The time for which the shard's leader has known of it.
+    /// How long the shard's leader has known about the locks.
     pub age: Duration,
 }

@@ -1,7 +1,7 @@
-//! A node asks stores for the changes of keys.
+//! The messages with which a node polls stores for changes to watched keys.
 //!
-//! For a key the revision only grows, whichever shard has it. So a range and a revision name a position in the changes
-//! of these keys that every replica understands, also after splits and merges.
+//! The revision of a key only increases, whichever shard owns the key. A range and a revision therefore identify a
+//! position in the change history that every replica understands, even after splits and merges.
 
 use std::time::Duration;
 
@@ -11,62 +11,64 @@ use serde::{Deserialize, Serialize};
 use super::Value;
 use crate::types::{KeyRange, ShardRoute};
 
-/// Keys whose changes are known up to a revision.
+/// A position in the change history: a key range, and the revision up to which its changes are known.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Span {
-    /// The keys.
+    /// The key range.
     pub range: KeyRange,
-    /// No later change is known.
+    /// The revision up to which the sender knows all changes in the range.
     pub revision: u64,
 }
 
-/// A question for the changes after some positions. The store answers when it has news for one of them.
+/// A long poll for the changes after some positions. The store responds as soon as it has an update for any of them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Poll {
-    /// The positions; [`Poll::SPANS_MAX`] at most. They may overlap.
+    /// The positions to poll from, at most [`Poll::SPANS_MAX`]. Their ranges may overlap.
     pub spans: Vec<Span>,
-    /// After this time, and at most a tick more, the store answers without news. With zero it answers at once.
+    /// How long the store waits for changes before it responds without any. The wait may be up to one tick longer. With
+    /// zero, the store responds immediately.
     pub wait: Duration,
-    /// Bytes of keys and values in the answer, about. The changes of one revision stay together.
+    /// Approximate limit on the size of the keys and values in the response, in bytes. The changes of one revision are
+    /// never split.
     pub bytes_max: u32,
-    /// Whether a replica that does not lead answers too. It may lag.
+    /// Whether a follower may also serve the poll, although it may lag behind the leader.
     pub asks_followers: bool,
 }
 
 impl Poll {
-    /// Spans of one poll.
+    /// Maximum number of spans in one poll.
     pub const SPANS_MAX: usize = 4096;
 }
 
-/// The answer for a part of a span. A span has several if its keys are in several shards, and none where there is no
-/// news and its revision has not advanced.
+/// The result of a poll for one part of a span. A span has several results if it covers several shards, and none if
+/// there are no changes and its revision has not advanced.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Polled {
-    /// The place of the span in the poll.
+    /// The index of the span in the poll.
     pub span: u32,
-    /// The part of its keys.
+    /// The part of the span's range that this result covers.
     pub range: KeyRange,
-    /// The answer for these.
+    /// The changes in `range`, or the reason why the store cannot return them.
     pub news: News,
 }
 
-/// The changes of some keys after a revision, as far as a store knows them.
+/// The changes that a store returns for a polled key range, or the reason why it cannot return them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum News {
-    /// All changes up to a later revision, ascending by revision and then by key. There may be none.
+    /// All changes up to the given revision, sorted by revision and then by key. The list may be empty.
     Changes(Vec<Changed>, u64),
-    /// This replica has forgotten some of them. Another one may not have.
+    /// The replica has discarded part of the requested history. Another replica may still have it.
     Forgotten,
-    /// This store has no replica of these keys, or does not lead it. The route, if it has one.
+    /// The store has no replica of these keys, or is not their leader. Contains the shard's route, if known.
     Elsewhere(Option<Box<ShardRoute>>),
 }
 
-/// A change of a key, or of a range that begins there.
+/// A change event for one key, or for a deleted range that starts at the key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Changed {
-    /// The revision of its shard. The changes of a transaction within one shard may share it.
+    /// The shard's revision at the change. A transaction's changes within one shard may share a revision.
     pub revision: u64,
-    /// The key.
+    /// The changed key, or the start of the deleted range.
     pub key: Bytes,
     /// The kind of change.
     pub happened: Happened,
@@ -75,25 +77,26 @@ pub struct Changed {
 /// The kinds of changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Happened {
-    /// The key got a value, or another TTL.
+    /// The key was written, or its TTL was changed.
     Put {
-        /// The value.
+        /// The key's value after the change.
         value: Value,
-        /// Its version. That of a transaction's write is below the revision.
+        /// The key's version after the change. For a transaction's write, the version is lower than the event's
+        /// revision.
         version: u64,
-        /// The milliseconds that the key had left at this change, if it has a TTL.
+        /// The remaining TTL in milliseconds at the time of the change, if the key has one.
         millis_left: Option<u64>,
     },
-    /// The key existed, and a client removed it.
+    /// A client deleted an existing key.
     Delete,
-    /// The key's TTL was over.
+    /// The key expired.
     Expire,
-    /// All keys from this one on are gone, up to an end; an empty end is that of the key space.
+    /// All keys from the event's key up to this end key were deleted. An empty end key means the end of the key space.
     DeleteRange(Bytes),
 }
 
 impl Changed {
-    /// Bytes of its key and its value.
+    /// Returns the total size of the event's key and value, in bytes.
     pub fn bytes(&self) -> usize {
         self.key.len()
             + match &self.happened {
@@ -102,7 +105,7 @@ impl Changed {
             }
     }
 
-    /// The part of this change that concerns `range`, if there is one.
+    /// Returns the part of this change that falls within `range`, if any.
     pub fn within(&self, range: &KeyRange) -> Option<Changed> {
         let Happened::DeleteRange(end) = &self.happened else {
             return range.contains(&self.key).then(|| self.clone());

@@ -1,4 +1,4 @@
-//! How a shard recognises the retry of a write: by an `Idempotency-Key`, or by a number in a client session.
+//! The ids by which a shard recognises a retried write: an `Idempotency-Key`, or a sequence number in a client session.
 
 use std::num::NonZeroU64;
 
@@ -9,65 +9,67 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 use super::encode;
 use crate::tagged::Tagged;
 
-/// Stands between a key and the number of its bucket. The zeros keep other keys from sorting between the two, also
-/// tuples whose next part is a small binary number. No shard can be split among such keys.
+/// The separator between a key and the bucket number in a bucket's key. The leading zeros keep other keys from sorting
+/// between a key and its buckets, including tuples whose next element is a small binary number. That matters because a
+/// shard cannot be split between a key and its buckets.
 const BUCKET_INFIX: &[u8] = b"\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0!ids.";
-/// The hexadecimal digits of that number.
+/// The number of hexadecimal digits in a bucket number.
 const BUCKET_DIGITS: usize = 3;
 
-/// The id of a write and its retries.
+/// The id that a write shares with its retries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WriteId {
-    /// Of the request, and of the name or number that its client gave it.
+    /// A hash of the request, and of the name or sequence number that the client gave it.
     pub(crate) hash: [u8; 16],
     pub(crate) scope: Scope,
-    /// See [`Self::keeping_results`].
+    /// Whether the shard stores the transaction's results for retries. See [`Self::keeping_results`].
     pub(crate) keeps_results: bool,
-    /// See [`Self::spilling`].
+    /// Whether the id may be stored in an overflow bucket. See [`Self::spilling`].
     pub(crate) may_spill: bool,
-    /// A hash of the `Idempotency-Key` alone, see [`Self::with_name`].
+    /// A hash of the `Idempotency-Key` alone. See [`Self::with_name`].
     pub(crate) name: Option<[u8; 8]>,
 }
 
 crate::tagged_fields!(WriteId { untagged: [hash, scope, keeps_results, may_spill], 2 => name });
 
-/// Whose retries an id recognises.
+/// The namespace within which a write id identifies retries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Scope {
-    /// An `Idempotency-Key` without a user.
+    /// An `Idempotency-Key` that is not tied to a user.
     #[default]
     Anyone,
     /// An `Idempotency-Key` of the user whose name has this hash.
     User(u64),
+    /// A sequence number in a client session.
     Session(Sequence),
 }
 
-/// The place of a write in a client session.
+/// The position of a write in a client session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sequence {
-    /// A hash of the user's name. No user can reach the sessions of another one.
+    /// A hash of the user's name, which keeps users from accessing each other's sessions.
     pub user: u64,
     /// A hash of the session's name.
     pub session: NonZeroU64,
-    /// Grows with each write of the session, and acknowledges all lower numbers.
+    /// The sequence number, which increases with each write in the session and acknowledges all lower numbers.
     pub number: u64,
 }
 
 impl Sequence {
-    /// The write `number` in the session that `user` calls `session`.
+    /// Creates the position of write `number` in the session named `session` of `user`.
     pub fn new(user: &str, session: &[u8], number: u64) -> Sequence {
         let session = NonZeroU64::new(xxh3_64(session)).unwrap_or(NonZeroU64::MIN);
         Sequence { user: xxh3_64(user.as_bytes()), session, number }
     }
 
-    /// The same write, through a node that knows no users or asks for no tokens.
+    /// Returns this position without its user, as computed by a node that knows no users or requires no tokens.
     pub fn anonymous(self) -> Sequence {
         Sequence { user: xxh3_64(b""), ..self }
     }
 }
 
 impl WriteId {
-    /// The key of a bucket is so many bytes longer than the key that it belongs to.
+    /// The number of bytes by which a bucket's key is longer than the key that the bucket belongs to.
     pub const BUCKET_BYTES: usize = BUCKET_INFIX.len() + BUCKET_DIGITS;
 
     #[inline]
@@ -75,8 +77,8 @@ impl WriteId {
         WriteId { hash, scope, ..WriteId::blank() }
     }
 
-    /// This `Idempotency-Key` as that of `user`. The id of a session has its user already. The hash stays, so that
-    /// [`Self::is_same_write`] finds a try without a user.
+    /// Returns this `Idempotency-Key` id scoped to `user`. A session id already has a user and is returned unchanged.
+    /// The hash stays the same, so that [`Self::is_same_write`] still matches an attempt without a user.
     pub fn of_user(self, user: &str) -> WriteId {
         match self.scope {
             Scope::Anyone => WriteId { scope: Scope::User(xxh3_64(user.as_bytes())), ..self },
@@ -84,106 +86,112 @@ impl WriteId {
         }
     }
 
-    /// The hash of the name that [`Self::of_user`] has got.
+    /// Returns the hash of the user name passed to [`Self::of_user`], if the id is scoped to a user.
     pub fn user_of_key(self) -> Option<u64> {
         if let Scope::User(user) = self.scope { Some(user) } else { None }
     }
 
-    /// Whether two ids with an `Idempotency-Key` are tries of one write. A try has no user if its node asks for no
-    /// tokens, or has not heard of the first user or of the cluster's version yet. It then counts as any user's.
+    /// Returns whether two `Idempotency-Key` ids are attempts of the same write. An attempt without a user matches any
+    /// user. That case arises if the node requires no tokens, or has not yet learned of the first user or of the
+    /// cluster version.
     pub fn is_same_write(self, other: WriteId) -> bool {
         self.hash == other.hash && self.may_share_user(other)
     }
 
-    /// Whether two ids belong to different requests with the same `Idempotency-Key`.
+    /// Returns whether two ids belong to different requests with the same `Idempotency-Key`.
     pub fn conflicts_with(self, other: WriteId) -> bool {
         self.has_name() && self.name == other.name && self.hash != other.hash && self.may_share_user(other)
     }
 
+    /// Returns whether the two ids have the same user, or at least one has no user.
     fn may_share_user(self, other: WriteId) -> bool {
         self.user_of_key().zip(other.user_of_key()).is_none_or(|(own, other)| own == other)
     }
 
-    /// Adds the `Idempotency-Key` that this id was made from, so that a shard can refuse another request with that
-    /// key. Needs [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
+    /// Adds a hash of the `Idempotency-Key` that this id was derived from, so that a shard can reject a different
+    /// request that reuses the key. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     pub fn with_name(self, name: &[u8]) -> WriteId {
         WriteId { name: Some(xxh3_64(name).to_be_bytes()), ..self }
     }
 
-    /// This id as earlier cluster versions have it.
+    /// Returns this id without the hash of its `Idempotency-Key`, which is the form that earlier cluster versions use.
     pub fn without_name(self) -> WriteId {
         WriteId { name: None, ..self }
     }
 
-    /// Whether it was made [with a name](Self::with_name).
+    /// Returns whether the id includes the hash of its `Idempotency-Key`, as added by [`Self::with_name`].
     pub fn has_name(self) -> bool {
         self.name.is_some()
     }
 
-    /// The id of `request` at its place in a session, which the shard remembers.
+    /// Creates the id of `request` at the given position in a client session. The shard tracks such ids per session.
     pub fn in_session(sequence: Sequence, request: &impl Serialize) -> WriteId {
-        // Two nodes may disagree about the user of one client, and its retry must have the same hash.
+        // Hash without the user: two nodes may disagree about a client's user, but a retry must get the same hash.
         let hash = xxh3_128(&encode(&(sequence.anonymous(), request))).to_be_bytes();
         WriteId::plain(hash, Scope::Session(sequence))
     }
 
-    /// This id, with or without the order to keep the results of its [`super::TxnOp::Run`]. The coordinator gives that
-    /// order, since a store that has just started does not know the cluster's version.
+    /// Sets whether the shard must store the results of the [`super::TxnOp::Run`] with this id. The coordinator
+    /// decides, because a store that has just started does not know the cluster version.
     pub fn keeping_results(self, keeps_results: bool) -> WriteId {
         WriteId { keeps_results, ..self }
     }
 
-    /// Whether it has that order.
+    /// Returns whether the shard must store the transaction's results for retries.
     pub fn keeps_results(self) -> bool {
         self.keeps_results
     }
 
-    /// This id, with or without the leave to keep it in a [bucket](Self::bucket). The id of a session needs none.
+    /// Sets whether the id may be stored in an overflow [bucket](Self::bucket). Has no effect on a session id, which
+    /// needs no bucket.
     pub fn spilling(self, may_spill: bool) -> WriteId {
         WriteId { may_spill: may_spill && self.is_kept_in_row(), ..self }
     }
 
-    /// Whether it has that leave.
+    /// Returns whether the id may be stored in an overflow [bucket](Self::bucket).
     pub fn may_spill(self) -> bool {
         self.may_spill
     }
 
-    /// The private key whose row remembers this write of `key`, if `key` is too busy for that. The name chooses it,
-    /// so that a changed request meets the first one. Without a name the hash of the request chooses it.
+    /// Returns the key of the overflow bucket for this id: an internal row that records writes to `key` when the key's
+    /// own row holds too many ids.
+    ///
+    /// The `Idempotency-Key` selects the bucket, so that a different request with the same name finds the first one.
+    /// For an id without a name, the hash of the request selects it.
     pub fn bucket(self, key: &[u8]) -> Bytes {
         let hash = self.name.as_ref().map_or(&self.hash[..], |name| name);
         let number = u16::from_be_bytes([hash[0], hash[1]]) >> 4;
         [key, BUCKET_INFIX, format!("{number:03x}").as_bytes()].concat().into()
     }
 
-    /// The last of all [buckets](Self::bucket) of `key`.
+    /// Returns the key of the last overflow [bucket](Self::bucket) of `key`, in sort order.
     pub fn last_bucket(key: &[u8]) -> Bytes {
         WriteId::plain([u8::MAX; 16], Scope::Anyone).bucket(key)
     }
 
-    /// The keys that a shard boundary at `position` would part from some of their buckets, the shortest first.
+    /// Returns the keys that a shard boundary at `position` would separate from some of their buckets, shortest first.
     #[doc(hidden)]
     pub fn parted_by(position: &[u8]) -> impl Iterator<Item = &[u8]> {
         let last = WriteId::last_bucket(&[]);
         (0..position.len()).filter(move |end| position[*end..] <= *last).map(|end| &position[..end])
     }
 
-    /// Whether `key` has the form of a [bucket](Self::bucket).
+    /// Returns whether `key` has the form of an overflow [bucket](Self::bucket)'s key.
     pub fn is_bucket(key: &[u8]) -> bool {
         key.len().checked_sub(BUCKET_DIGITS).is_some_and(|end| key[..end].ends_with(BUCKET_INFIX))
     }
 
-    /// Its hash, which differs for any other write of the same key.
+    /// Returns the id's hash, which differs from that of any other write to the same key.
     pub fn bytes(self) -> [u8; 16] {
         self.hash
     }
 
-    /// Its place in a session; `None` for an `Idempotency-Key`.
+    /// Returns the write's position in its client session, or `None` for an `Idempotency-Key`.
     pub fn sequence(self) -> Option<Sequence> {
         if let Scope::Session(sequence) = self.scope { Some(sequence) } else { None }
     }
 
-    /// Whether the row of the written key remembers it, so that even a deletion leaves a row.
+    /// Returns whether the id is recorded in the row of the written key. If so, even a delete leaves a row behind.
     pub fn is_kept_in_row(self) -> bool {
         self.sequence().is_none()
     }
