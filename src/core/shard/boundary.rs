@@ -1,5 +1,5 @@
-//! The keys at which a shard may begin. Each split that no administrator has pinned takes its boundary from here,
-//! whether a search by size, Prophet's samples of the load or a bulk load has chosen the place.
+//! Chooses valid split keys. Every split that an administrator has not pinned gets its boundary from here, whether the
+//! candidate key comes from a search by size, from Prophet's load samples or from a bulk load.
 
 use super::Head;
 use crate::{
@@ -9,14 +9,16 @@ use crate::{
     wire::WriteId,
 };
 
-/// The boundary for a split of `range` at `wanted`. That is `wanted` itself, unless it would part a key from its
-/// [buckets](super::buckets): then it moves before that key, or else behind the buckets. `None` if no such place is
-/// inside the range, or if it is [the head of an etcd keyspace](is_etcd_head).
+/// Returns a valid key for splitting `range` at or near `wanted`.
+///
+/// The result is `wanted` itself, unless that would separate a key from its [buckets](super::buckets). In that case the
+/// boundary moves before the key or, failing that, after the buckets. Returns `None` if no such position is inside the
+/// range, or if it is [the head of an etcd keyspace](is_etcd_head).
 pub(crate) fn legal_boundary(view: &View, range: &KeyRange, wanted: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
     let is_legal = |key: &Vec<u8>| *key > range.start && range.contains(key) && !is_etcd_head(key);
     for key in WriteId::parted_by(wanted).filter(|key| range.contains(key)) {
-        // Before a key has spilled, only the positions that scans give out count. Clients may have any number of keys
-        // of their own there, and their shard must still split.
+        // If the key has no buckets yet, avoid only the resume positions that scans return (the key plus zero bytes).
+        // Clients may store any number of their own keys in the bucket range, and such a shard must still split.
         let is_position = wanted[key.len()..].iter().all(|byte| *byte == 0) && Head::read(view, wanted)?.is_none();
         let needs_buckets = |head: Head| is_position || head.row.writes.has_spilled();
         if WriteId::is_bucket(wanted) || Head::read(view, key)?.is_some_and(needs_buckets) {
@@ -38,7 +40,7 @@ mod tests {
         wire::{Edit, Write},
     };
 
-    /// The keys `a`, `a\0`, `busy` with 100 write ids, and `c`.
+    /// Creates a shard with the keys `a`, `a\0`, `c`, and `busy`, which has 100 write ids.
     fn shard() -> (Engine, KvMachine) {
         let engine = Engine::open(&MemoryDisk::default(), "/store.redb".as_ref()).unwrap();
         let shard = Shard { id: ShardId(1), range: KeyRange::all(), epoch: Epoch::FIRST, peers: Vec::new() };

@@ -1,11 +1,11 @@
-//! The places of a key's `Idempotency-Key`s. Its row remembers the first few. A busy key spills the others into 4,096
-//! *buckets*: private rows just after its own, chosen by the id's name, or by its hash before cluster version 18. So a
-//! write reads and writes two short rows, however many ids there are, and splits, merges, snapshots and expiry treat
-//! buckets as any row.
+//! Stores the `Idempotency-Key`s of writes to a key. The key's own row holds the first few. A busy key spills the rest
+//! into 4,096 *buckets*: private rows that sort just after the key. The id's idempotency key (its *name*) selects the
+//! bucket, or its hash before cluster version 18. A write therefore touches two short rows, however many ids there are,
+//! and splits, merges, snapshots and expiry treat buckets like any other row.
 //!
-//! Invariant: while a bucket remembers a write, the row of its key has a mark. So a try finds an earlier one also
-//! without the leave to spill, and a key that a boundary has parted from its buckets refuses what it cannot look up
-//! (tests below).
+//! Invariant: while a bucket holds a write id, the key's row has a spill marker. A retry therefore finds an earlier
+//! attempt even if it may not spill itself, and a key that a shard boundary has separated from its buckets rejects the
+//! writes that it cannot look up (tests below).
 
 use bytes::Bytes;
 
@@ -22,13 +22,15 @@ use crate::{
     wire::{BusyKey, Judged, WriteId},
 };
 
-/// A row with so many ids spills further ones. Each write of the key copies them.
+/// The number of write ids in a key's row above which new ids spill into buckets. It is small because every write to
+/// the key copies them.
 const ROW_IDS: Threshold<usize> = threshold!("row-write-ids", 16);
 
-/// The wait of a write without a name, at a key whose buckets can only be searched by name.
+/// The retry delay in milliseconds for a write whose id has no name, when the key's buckets can only be searched by
+/// name.
 const NAME_WAIT_MILLIS: u64 = 1000;
 
-/// A bucket that a command has read.
+/// A decoded bucket row, which holds write ids that have spilled from a busy key.
 pub(super) struct Bucket {
     key: Bytes,
     row: Row,
@@ -36,16 +38,17 @@ pub(super) struct Bucket {
 }
 
 impl Bucket {
-    /// The milliseconds until it takes another id; `None` if it does at `time`.
+    /// Returns the milliseconds until the bucket can accept another write id, or `None` if it can at `time`.
     fn wait_for_room(&self, time: u64) -> Option<u64> {
-        // A client's key may have its name, and be locked for a moment.
+        // A client's key may collide with the bucket's key, and be locked briefly.
         self.row.writes.wait_for_room(time).or(self.row.lock.as_ref().map(|_| 1))
     }
 }
 
 impl KvMachine {
-    /// The id and the result of an earlier try of the write `id` of `key`, whose row has `writes`. It is refused if
-    /// there may be such a try, if another request has used its name, or if it could not be remembered.
+    /// Looks up an earlier attempt of the write `id` in `writes`, from the row of `key`, and in the key's buckets.
+    /// Returns that attempt's id and result, if any. Rejects the write if an earlier attempt cannot be ruled out, if a
+    /// different request has used its idempotency key, or if there is no room to store its id.
     pub(super) fn find_write(
         &mut self,
         key: &[u8],
@@ -61,7 +64,7 @@ impl KvMachine {
         let mut wait = writes.wait_for_room(time);
         let mut wait_for_lookup = None;
         let own = SpilledBy::of(id);
-        // An earlier try may have come without its name, before the upgrade.
+        // Search both kinds of buckets: an attempt from before the upgrade to cluster version 18 had no name.
         for (by, form) in [(SpilledBy::Name, id), (SpilledBy::Hash, id.without_name())] {
             let spilled_for = writes.spilled_for(by, time);
             let spills = by == own && self.spills(id, writes);
@@ -69,7 +72,8 @@ impl KvMachine {
                 continue;
             }
             if SpilledBy::of(form) != by {
-                // The node that sent this try has not heard of the upgrade yet, and will soon send names too.
+                // The sending node has not learned of the upgrade yet. It will soon send ids with names, so let it
+                // retry.
                 wait_for_lookup = Some(NAME_WAIT_MILLIS);
                 continue;
             }
@@ -84,7 +88,7 @@ impl KvMachine {
             }
             has_conflict |= bucket.row.writes.has_conflict(id, time);
             if spills {
-                // `None`, for room at once, is the least.
+                // `None` means that there is room now, and compares below every `Some`.
                 wait = wait.min(bucket.wait_for_room(time));
             }
         }
@@ -94,7 +98,8 @@ impl KvMachine {
         Ok(wait_for_lookup.or(wait).map_or(Ok(None), |millis| Err(busy(millis))))
     }
 
-    /// The bucket that is to remember the new write `id` of `key`; `None` if the row, which has `writes`, is to.
+    /// Returns the bucket that should store the new write `id` of `key`, or `None` if it belongs in `writes`, in the
+    /// key's own row.
     pub(super) fn bucket_to_spill(
         &mut self,
         key: &[u8],
@@ -106,7 +111,7 @@ impl KvMachine {
         Ok(bucket.filter(|bucket| bucket.wait_for_room(self.service_time()).is_none()))
     }
 
-    /// Writes a bucket from [`remember`]. Gives its key, and the time at which it is due.
+    /// Writes a bucket that [`remember`] has updated. Returns the bucket's key and its expiry in shard time.
     pub(super) fn write_bucket(&mut self, Bucket { key, row, sums }: Bucket, batch: &mut Batch) -> (Bytes, u64) {
         probe!(Retries, "a busy key spills an id into a bucket");
         let stored = Stored::with_sums(sums, row.content.as_ref());
@@ -118,7 +123,7 @@ impl KvMachine {
         id.may_spill() && writes.count(self.service_time()) >= ROW_IDS.get()
     }
 
-    /// The bucket of the write `id` of `key`; `None` if it is in another shard.
+    /// Reads the bucket for the write `id` of `key`. Returns `None` if the bucket is in another shard.
     fn bucket(&mut self, key: &[u8], id: WriteId, batch: &mut Batch) -> Result<Option<Bucket>, EngineError> {
         let key = id.bucket(key);
         if !self.shard.range.contains(&key) {
@@ -129,7 +134,7 @@ impl KvMachine {
     }
 }
 
-/// Remembers a write at `time` in `bucket`, or else among the `writes` of its key.
+/// Records a write that is applied at `time` in `bucket` if there is one, and otherwise in the key's own `writes`.
 pub(super) fn remember(writes: &mut RecentWrites, bucket: Option<&mut Bucket>, id: WriteId, judged: Judged, time: u64) {
     let Some(Bucket { row, .. }) = bucket else { return writes.add(id, judged, time) };
     row.writes.forget(time);
@@ -159,7 +164,7 @@ mod tests {
     }
 
     impl Rig {
-        /// A key that has taken the writes with the ids below `count`.
+        /// Creates a shard whose key `k` has received `count` writes, with the ids `0..count`.
         fn with(count: u64, may_spill: bool) -> Rig {
             let engine = Engine::open(&MemoryDisk::default(), "/store.redb".as_ref()).unwrap();
             let shard = Shard { id: ShardId(1), range: KeyRange::all(), epoch: Epoch::FIRST, peers: Vec::new() };
@@ -168,7 +173,7 @@ mod tests {
             rig
         }
 
-        /// The version of the write with the id `number`, or its refusal.
+        /// Writes `k` with the id `number`, and returns the write's version or its rejection.
         fn write(&mut self, number: u64, may_spill: bool) -> Result<u64, BusyKey> {
             let put = Write { detail: WriteDetail::Version, ..Write::plain("k".into(), Edit::Put("v".into())) };
             let mut write = put.once(&number.to_be_bytes());
@@ -182,7 +187,8 @@ mod tests {
     }
 
     impl Rig {
-        /// As [`Rig::write`], through a node that knows cluster version 18. `None` if the name is refused as reused.
+        /// Writes `k` with the idempotency key `number`, as a node at cluster version 18 does. Returns the write's
+        /// version, or `None` if the idempotency key is rejected as reused.
         fn write_named(&mut self, number: u64, value: &'static str) -> Option<u64> {
             let put = Write { detail: WriteDetail::Version, ..Write::plain("k".into(), Edit::Put(value.into())) };
             let mut write = put.with_idempotency_key(&number.to_be_bytes());
@@ -214,7 +220,7 @@ mod tests {
         let mut rig = Rig::with(100, true);
         (0..200).for_each(|number| assert_eq!(rig.write_named(number, "v"), Some(number + 1)));
         (0..200).for_each(|number| assert_eq!(rig.write_named(number, "v"), Some(number + 1)));
-        // These come through a node that has not heard of the upgrade.
+        // These retries come through a node that has not learned of the upgrade.
         (0..100).for_each(|number| assert_eq!(rig.write(number, true), Ok(number + 1)));
         for number in 100..200 {
             let retried = rig.write(number, true);

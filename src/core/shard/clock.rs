@@ -1,10 +1,11 @@
 //! The replicated state that relates a shard's time to wall clocks and to outages.
 //!
-//! A shard's time runs on monotonic clocks, which cannot measure a stop. So the leader logs the difference between the
-//! voters' wall clocks and the shard's time, and a leader that has been down catches up by it (`store::ttl::clock`).
+//! The *shard time*, in which TTLs expire, runs on monotonic clocks, which cannot measure downtime. The leader
+//! therefore logs the offset between the voters' wall clocks and the shard time, and a restarted leader uses it to
+//! catch up (`store::ttl::clock`).
 //!
-//! Write ids and client sessions age by the *service time*, which is the shard's time without its outages. A client
-//! cannot retry during an outage, so its ten minutes must not run out then.
+//! Write ids and client sessions expire in *service time*, which is the shard time minus outages. A client cannot retry
+//! during an outage, so an outage must not use up its ten-minute retry window.
 
 use super::{
     KvMachine, Reply,
@@ -13,7 +14,8 @@ use super::{
 use crate::planted;
 
 impl KvMachine {
-    /// Applies [`super::Command::SetClock`]. It needs no epoch, and a frozen shard takes it too: it changes no key.
+    /// Applies [`super::Command::SetClock`]. The command changes no key, so it needs no epoch check and also applies to
+    /// a frozen shard.
     pub(super) fn set_clock(&mut self, time: u64, ends_outage: bool, wall: Option<WallTime>) -> Reply {
         planted!(OutageAgesIds, let ends_outage = false);
         let clock = self.clock.get_or_insert_default();
@@ -32,50 +34,53 @@ impl KvMachine {
         Reply::Done
     }
 
-    /// Whether the logged offsets are still close to those of `wall` at this time of the shard.
+    /// Returns whether the logged wall-clock offsets are still close to those that `wall` implies at shard time `time`.
     pub(crate) fn has_offsets_of(&self, time: u64, wall: WallTime) -> bool {
         let Some(ClockState { low: Some(low), high: Some(high), .. }) = self.clock else { return false };
         offset(wall.earliest, time) <= low + SLACK_MILLIS && (offset(wall.latest, time) - high).abs() <= SLACK_MILLIS
     }
 
-    /// An upper bound of the offset; `None` if none is known.
+    /// Returns an upper bound for the offset from shard time to Unix time, or `None` if the offsets are unknown.
     fn offset_max(&self) -> Option<i64> {
         let clock = self.clock?;
         Some(clock.low?.max(clock.high?) + SLACK_MILLIS)
     }
 
-    /// Whether a leader can measure a stop by wall clocks.
+    /// Returns whether wall-clock offsets are logged, so that a leader can measure downtime.
     pub(crate) fn has_offsets(&self) -> bool {
         self.offset_max().is_some()
     }
 
-    /// The time that the shard has surely reached when the wall clocks show `wall`; zero without offsets.
+    /// Returns a lower bound for the shard time when the wall clocks show `wall`, or zero if the offsets are unknown.
     pub(crate) fn time_at(&self, wall: WallTime) -> u64 {
         self.offset_max().map_or(0, |offset| wall.earliest.saturating_sub_signed(offset))
     }
 
-    /// The Unix time in milliseconds that has surely not passed at this time of the shard; `None` without offsets.
-    /// TTLs that are exported with this stamp can later be shortened by the time since, and end no earlier than promised.
+    /// Returns an upper bound for the Unix time in milliseconds at shard time `time`, or `None` if the offsets are
+    /// unknown. TTLs that are exported with this timestamp can later be reduced by the time since then, without
+    /// expiring early.
     pub fn stamp(&self, time: u64) -> Option<u64> {
         self.offset_max().map(|offset| time.saturating_add_signed(offset))
     }
 
-    /// The best estimate of the Unix time in milliseconds at this time of the shard; `None` if the clocks have never agreed.
+    /// Returns the best estimate of the Unix time in milliseconds at shard time `time`, or `None` if the voters' clocks
+    /// have never agreed.
     pub(crate) fn unix_millis(&self, time: u64) -> Option<u64> {
         Some(time.saturating_add_signed(self.clock?.agreed?))
     }
 
-    /// The milliseconds by which the service time lags behind the shard's time.
+    /// Returns the total outage time in milliseconds, by which the service time lags behind the shard time.
     pub(crate) fn outage_millis(&self) -> u64 {
         self.clock.map_or(0, |clock| clock.outage_millis)
     }
 
-    /// The time by which write ids and client sessions age.
+    /// Returns the shard time minus outages, in milliseconds. Write ids and client sessions expire by this clock.
     pub(super) fn service_time(&self) -> u64 {
         self.time - self.outage_millis()
     }
 
-    /// Advances the copy of a frozen machine to `time`. TTLs go on while a shard is frozen, but it takes no retry.
+    /// Advances a copy of a frozen machine to `time`. The elapsed time counts as an outage: TTLs keep running while a
+    /// shard is frozen, but it accepts no retries.
     pub(crate) fn advance_frozen(&mut self, time: u64) {
         let passed = time.saturating_sub(self.time);
         self.time += passed;
@@ -84,7 +89,7 @@ impl KvMachine {
         }
     }
 
-    /// Takes over the offset `low` of a merged shard, whose keys now have this shard's time.
+    /// Merges in the `low` wall-clock offset of the absorbed shard `right`, converted to this shard's time.
     pub(super) fn absorb_clock(&mut self, right: &KvMachine) {
         if let Some(clock) = &mut self.clock {
             let low = right.clock.and_then(|clock| clock.low);
@@ -92,7 +97,7 @@ impl KvMachine {
         }
     }
 
-    /// This machine, going on after a recovery with the time of `source`.
+    /// Returns this recovered machine with the shard time and clock state of `source`.
     pub(crate) fn with_clock_of(self, source: &KvMachine) -> KvMachine {
         KvMachine { time: source.time, clock: source.clock, ..self }
     }

@@ -1,4 +1,4 @@
-//! The commands in a shard's log, and their results. `encoding` has the encoding of commands.
+//! The commands in a shard's raft log, and their results. The `encoding` module defines how commands are serialized.
 
 use std::sync::Arc;
 
@@ -10,124 +10,126 @@ use crate::{
     wire::{BusyKey, Frozen, LockOwner, RangeAnswer, StaleNumber, TxnAnswer, TxnOp, Write, Written},
 };
 
-/// A replicated command. Its encoding carries a version byte; an unknown one stops the replica instead of being
-/// skipped.
+/// A replicated command. Its encoding starts with a version byte. A replica stops at an unknown version instead of
+/// skipping the command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// Change a key.
+    /// Write or delete a single key.
     Write(Write, Proposal),
-    /// Add a replica, or change a learner to a voter.
+    /// Add a learner, or promote a learner to a voter.
     ChangePeer {
-        /// The membership that the change was decided on.
+        /// The membership version on which the change is based. The command is a no-op if it is stale.
         conf_ver: u64,
-        /// The replica with the role that it is to have.
+        /// The peer, with its new role.
         peer: Peer,
     },
-    /// Take a replica out.
+    /// Remove a replica from the shard.
     RemovePeer {
-        /// The membership that the change was decided on.
+        /// The membership version on which the change is based. The command is a no-op if it is stale.
         conf_ver: u64,
-        /// The replica.
+        /// The replica to remove.
         replica: ReplicaId,
     },
-    /// Prepare a split: from here on each replica counts the changes left of the key, so that both halves will know
-    /// their exact size.
+    /// Prepare a split. From this entry on, each replica tracks the changes left of the split key, so that both halves
+    /// will know their exact size.
     PrepareSplit {
-        /// The version of the shard's epoch at the proposal; a split since then makes it stale.
+        /// The shard's epoch version at proposal time. The command is a no-op if the range has changed since.
         epoch_version: u64,
         /// The first key of the right half.
         key: Bytes,
-        /// The new shard. It names this preparation.
+        /// The id of the new shard, which also identifies this prepared split.
         shard: ShardId,
     },
-    /// Split at the key of the last preparation. The shard keeps the left half.
+    /// Split the shard at the key of the last `PrepareSplit`. The shard keeps the left half.
     Split {
-        /// The shard as the proposer knew it.
+        /// The shard's epoch at proposal time. The command is a no-op if it is stale.
         epoch: Epoch,
-        /// The new shard.
+        /// The id of the new shard.
         shard: ShardId,
-        /// Its replicas, one beside each replica of this shard, in the same order.
+        /// The new shard's replica ids, one for each peer of this shard, in the same order and on the same stores.
         replicas: Vec<ReplicaId>,
-        /// The rows left of the key when the preparation was applied.
+        /// The size and checksum of the rows left of the split key, as of the `PrepareSplit` entry.
         left: Sums,
-        /// Whether an administrator has asked for the split, so that no merge removes the boundary by itself.
+        /// Whether an administrator requested the split, in which case no automatic merge removes the boundary.
         is_pinned: bool,
     },
-    /// Remove values of these keys whose TTL is over, and writes that are to be forgotten.
+    /// Remove the expired values and expired write ids of these keys.
     Expire {
-        /// The version of the shard's epoch at the proposal; a split since then makes it stale.
+        /// The shard's epoch version at proposal time. The command is a no-op if the range has changed since.
         epoch_version: u64,
-        /// The shard's time at the proposal.
+        /// The shard time at which the command was proposed, in milliseconds.
         time: u64,
-        /// The keys.
+        /// The keys to check for expiry.
         keys: Vec<Bytes>,
     },
     /// A step of a transaction.
     Txn(Arc<TxnOp>, Proposal),
-    /// Delete the keys of a range, as far as the shard has them.
+    /// Delete the part of a key range that lies within this shard.
     DeleteRange {
-        /// The version of the shard's epoch at the proposal.
+        /// The shard's epoch version at proposal time.
         epoch_version: u64,
-        /// The keys to delete, of which none is locked.
+        /// The range to delete. The leader ensures that it contains no locked key.
         range: KeyRange,
     },
-    /// Remove a slice of the rows of deleted ranges.
+    /// Physically remove the next batch of rows that range tombstones cover.
     Sweep,
-    /// Serve nothing more, and wait to be merged into the left neighbour.
+    /// Stop serving requests, and wait to be merged into the left neighbour.
     Freeze {
-        /// The version of the shard's epoch at the proposal.
+        /// The shard's epoch version at proposal time.
         epoch_version: u64,
-        /// The rows that the proposer has found small enough.
+        /// The stats that the proposer found small enough to merge. The command is a no-op if they have changed.
         sums: Sums,
     },
     /// Take over the keys of the frozen right neighbour.
     Absorb {
-        /// That shard.
+        /// The state machine and rows of the frozen shard.
         right: Box<Frozen>,
-        /// This shard's time at the proposal; zero if neither has one.
+        /// This shard's time at proposal, in milliseconds. Zero if neither shard has a clock.
         time: u64,
     },
-    /// No merge removes the boundary at the shard's first key by itself.
+    /// Pin the boundary at the shard's start key, so that no automatic merge removes it.
     Pin {
-        /// The version of the shard's epoch at the proposal.
+        /// The shard's epoch version at proposal time.
         epoch_version: u64,
     },
-    /// All members have applied the last merge.
+    /// Record that all members have applied the last merge.
     Confirm {
-        /// The version of the shard's epoch after that merge.
+        /// The shard's epoch version after the merge that is being confirmed.
         epoch_version: u64,
     },
-    /// Give later writes versions of this generation or a later one.
+    /// Raise the revision, so that later writes get versions of at least this generation.
     RaiseGeneration {
-        /// The version of the shard's epoch at the proposal.
+        /// The shard's epoch version at proposal time.
         epoch_version: u64,
-        /// The high bits of a version.
+        /// The new generation, which forms the high bits of each version.
         generation: u64,
     },
-    /// Advance the shard's time, and relate it to the wall clocks.
+    /// Advance the shard time, and record its offset from the voters' wall clocks.
     SetClock {
-        /// The shard's time at the proposal.
+        /// The shard time at which the command was proposed, in milliseconds.
         time: u64,
-        /// Whether the shard may have been unable to take writes since the last time in its log.
+        /// Whether the shard may have been unable to accept writes since the last timestamp in its log.
         ends_outage: bool,
-        /// The voters' wall clocks at the proposal, if the leader has heard a majority.
+        /// The voters' wall-clock time at proposal, if the leader has readings from a majority.
         wall: Option<WallTime>,
     },
 }
 
-/// The facts that a leader adds to a write, so that all replicas apply it alike.
+/// The context that a leader attaches to a proposed write, so that all replicas apply it identically.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Proposal {
-    /// The version of the shard's epoch at the proposal; a split since then makes it stale.
+    /// The shard's epoch version at proposal time. The command is a no-op if the range has changed since.
     pub epoch_version: u64,
-    /// Bytes of a value that an edit makes, at the most. The nodes may be configured differently.
+    /// The maximum size in bytes of a value that an edit may produce. It is logged because nodes may be configured
+    /// differently.
     pub value_bytes_max: u64,
-    /// The shard's time at the proposal if [`Write::needs_time`], otherwise zero.
+    /// The shard time at proposal if [`Write::needs_time`], otherwise zero.
     pub time: u64,
 }
 
 impl Proposal {
-    /// For a write that needs no time and brings its whole value, whose length the leader has checked.
+    /// Creates the context for a write that needs no timestamp and carries its whole value, whose size the leader has
+    /// already checked.
     pub fn plain(epoch_version: u64) -> Proposal {
         Proposal { epoch_version, value_bytes_max: u64::MAX, time: 0 }
     }
@@ -136,53 +138,55 @@ impl Proposal {
 /// The result of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
-    /// The result of a write, and the shard's time at which its row is due, if it ever is. Then the key and that time
-    /// of the bucket that remembers its id.
+    /// The result of a single-key write. The second field is the shard time at which something in the row expires, if
+    /// ever. The third is the key and expiry time of the bucket that stores the write's id, if any.
     Written(Written, Option<u64>, Option<Box<(Bytes, u64)>>),
-    /// A split is prepared.
+    /// The split was prepared.
     Prepared,
-    /// Rows that were due are changed or removed. Those that stay and will be due later, with the shard's time then.
+    /// Expired values and write ids were removed. Lists the keys that remain and expire later, each with its expiry in
+    /// shard time.
     Expired(Vec<(Bytes, u64)>),
-    /// Nothing changed, because the old value does not fit, or the new one would be too long.
+    /// Nothing changed, because the edit cannot be applied to the old value, or the new value would be too long.
     Invalid(String),
-    /// Membership or range changed. The new descriptor.
+    /// The membership or the range changed. Contains the new descriptor.
     Changed(Shard),
-    /// Nothing changed, because the proposer knew an older membership or range. The current descriptor.
+    /// Nothing changed, because the membership or range has changed since the proposal. Contains the current
+    /// descriptor.
     StaleEpoch(Shard),
-    /// Nothing changed, because the key remembers as many writes as it can.
+    /// Nothing changed, because the key cannot currently store or look up another write id.
     KeyIsBusy(BusyKey),
-    /// Nothing changed, because the session may have used this number before.
+    /// Nothing changed, because the client session may already have used this sequence number.
     StaleNumber(StaleNumber),
-    /// Nothing changed, because the key remembers another request with this `Idempotency-Key`.
+    /// Nothing changed, because a different request to the key has used the same `Idempotency-Key`.
     ReusedName,
     /// Nothing changed, because this key is locked by this transaction.
     Locked(Bytes, LockOwner),
     /// The result of a step of a transaction.
     Transacted(Box<Transacted>),
-    /// Nothing changed, because earlier transactions in this entry have copied as many rows as one turn should.
+    /// Nothing changed, because earlier transactions in this log entry have used up its budget for copying rows.
     Crowded,
-    /// The keys of a range are deleted up to this end.
+    /// The range was deleted up to `end`.
     Deleted {
-        /// The first key that stays.
+        /// The exclusive end of the deleted range.
         end: Bytes,
-        /// Whether that is the end of the shard.
+        /// Whether `end` is also the end of the shard's range.
         is_at_boundary: bool,
     },
-    /// The answer to an `Absorb` or a `RaiseGeneration`.
+    /// The result of an `Absorb` or a `RaiseGeneration`.
     Range(RangeAnswer),
-    /// Nothing changed for this reason, which passes.
+    /// Nothing changed, for the given temporary reason. The request can be retried later.
     Later(String),
-    /// A command of the store's own is done.
+    /// A command without a result, such as `Sweep` or `SetClock`, was applied.
     Done,
 }
 
-/// The result of a step of a transaction, with the facts that the shard's leader keeps.
+/// The result of a transaction command, with the information that the leader needs to track locks and expiries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Transacted {
-    /// The answer for its sender.
+    /// The response to the sender of the command.
     pub answer: TxnAnswer,
-    /// The keys that are not locked any more.
+    /// The keys whose locks the command released.
     pub released: Vec<Bytes>,
-    /// The written or released keys whose rows will be due, with the shard's time then.
+    /// The written or released keys whose rows contain something that expires, each with the expiry in shard time.
     pub dues: Vec<(Bytes, u64)>,
 }

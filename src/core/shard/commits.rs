@@ -1,7 +1,9 @@
-//! The transactions that a shard has committed lately. A finished transaction leaves no row, so only this tells a
-//! coordinator the outcome after its answer was lost. Each replica applies the log, so the next leader knows them too.
+//! Tracks the transactions that a shard has recently committed. A finished transaction leaves no row, so this is the
+//! only way for a coordinator to learn the outcome after a lost response. Every replica applies the log, so the next
+//! leader knows these commits too.
 //!
-//! They are in memory alone, and differ between replicas. So they shape answers, and never a change.
+//! The record exists only in memory and differs between replicas. It may therefore affect responses, but never
+//! replicated state.
 
 use std::collections::VecDeque;
 
@@ -10,34 +12,35 @@ use crate::{
     wire::TxnId,
 };
 
-/// How long a commit is remembered, in milliseconds of the shard's time. Its coordinator has given up by then.
+/// How long a commit is retained, in milliseconds of the shard's service time. The transaction's coordinator has given
+/// up by then.
 const MILLIS: u64 = 10_000;
-/// Blocks that are remembered. On a hot shard that is 64 times as many commits.
+/// The maximum number of blocks retained. On a hot shard, each block holds up to 64 commits.
 const BLOCKS_MAX: Threshold<usize> = threshold!("commit-blocks", 2048);
-/// The newest blocks, among which a commit looks for its own. A second block for the same numbers only takes space.
+/// How many of the newest blocks are searched when a commit is recorded. A miss only wastes space on a duplicate block.
 const BLOCKS_SEARCHED: Threshold<usize> = threshold!("commit-blocks-searched", 16);
 
 /// The recent commits of a shard.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Commits {
-    /// The oldest first.
+    /// The blocks of commits, oldest first.
     blocks: VecDeque<Block>,
-    /// No other commit has left the shard at a later revision.
+    /// An upper bound for the shard's revision after any commit that is not tracked.
     floor: u64,
 }
 
-/// The commits among 64 consecutive tries of one coordinator.
+/// A bitmap of which of 64 consecutive transaction ids of one coordinator have committed.
 #[derive(Clone, Debug)]
 struct Block {
     first: TxnId,
     bits: u64,
-    /// The shard's revision after the last of these commits.
+    /// The shard's revision after the last commit in this block.
     revision: u64,
-    /// The shard's time then.
+    /// The shard's service time at the last commit in this block, in milliseconds.
     time: u64,
 }
 
-/// Machines with the same replicated state are equal.
+/// Always equal, so that comparing two state machines considers only their replicated state.
 impl PartialEq for Commits {
     fn eq(&self, _: &Commits) -> bool {
         true
@@ -46,19 +49,19 @@ impl PartialEq for Commits {
 
 impl Eq for Commits {}
 
-/// The first id of the block of `id`, and the bit of `id`.
+/// Returns the first id of the block that contains `id`, and the bit mask for `id` in that block.
 fn place(id: TxnId) -> (TxnId, u64) {
     let bit = id.number % u64::from(u64::BITS);
     (TxnId { number: id.number - bit, ..id }, 1 << bit)
 }
 
 impl Commits {
-    /// Nothing is known of the time up to `revision`.
+    /// Creates an empty record, in which commits up to `revision` are unknown.
     pub fn since(revision: u64) -> Commits {
         Commits { blocks: VecDeque::new(), floor: revision }
     }
 
-    /// Commits that have left their shard at up to `revision` may be missing.
+    /// Records that commits up to `revision` may be missing from the record.
     pub fn miss_up_to(&mut self, revision: u64) {
         self.floor = self.floor.max(revision);
     }
@@ -80,7 +83,8 @@ impl Commits {
         self.blocks.shrink_to(4 * self.blocks.len());
     }
 
-    /// Whether `id` has committed, which would have left the shard at `revision` or later. `None` if that is forgotten.
+    /// Returns whether transaction `id` has committed, given that its commit would have left the shard at `revision` or
+    /// later. Returns `None` if the record does not reach back that far.
     pub fn outcome(&self, id: TxnId, revision: u64) -> Option<bool> {
         let (first, bit) = place(id);
         let is_found = self.blocks.iter().rev().any(|block| block.first == first && block.bits & bit != 0);

@@ -1,10 +1,10 @@
-//! Deletes a range of keys with one command. The machine remembers the range and its revision, and from then on no
-//! request finds a value there that is not newer. Further commands sweep these rows in slices.
+//! Deletes a key range with one command. The state machine records a range tombstone with the current revision, which
+//! hides all values in the range that are not newer. Later commands *sweep* the hidden rows, removing them in batches.
 //!
 //! Invariants:
-//! - the sums count the rows as they are, swept or not;
-//! - a command sweeps a row before it reads it. So a locked key has no deleted value, given that none in the range was
-//!   locked at the deletion. The leader sees to that: it knows the log that its command follows.
+//! - the shard stats count the rows that are stored, including hidden rows that are not swept yet;
+//! - a command sweeps a row before reading it. A locked key therefore never has a hidden value, provided that no key in
+//!   the range was locked at the deletion. The leader ensures this, since it knows the log that precedes its command.
 
 use bytes::Bytes;
 
@@ -18,15 +18,17 @@ use crate::{
     wire::{Changed, Happened},
 };
 
-/// Deleted ranges that a machine remembers. Its row is written in each turn, so it must stay small.
+/// The maximum number of range tombstones in a shard. They are part of the machine's row, which is written in every
+/// turn and must stay small.
 const RANGES_MAX: Threshold<usize> = threshold!("unswept-ranges", 16);
-/// A sweep ends after so many rows, or bytes of rows.
+/// The maximum number of rows, and of bytes, that one `Sweep` command processes.
 const SLICE: (Threshold<usize>, usize) = (threshold!("sweep-rows", 2048), 1 << 20);
-/// The same for the deletion itself. A small range needs no further command.
+/// The row and byte limits for the sweep that `DeleteRange` itself performs, so that a small range needs no `Sweep`
+/// command.
 const FIRST_SLICE: (Threshold<usize>, usize) = (threshold!("first-sweep-rows", 4), 16 << 10);
 
 impl KvMachine {
-    /// No value of `key` up to this version exists any more.
+    /// Returns the revision of the latest range tombstone that covers `key`. All versions up to it are deleted.
     #[inline]
     fn deleted_up_to(&self, key: &[u8]) -> Option<u64> {
         let deleted = self.tail.as_ref()?.deleted.iter().rev().find(|deleted| deleted.range.contains(key))?;
@@ -34,19 +36,19 @@ impl KvMachine {
         Some(deleted.revision)
     }
 
-    /// Whether this row of `key` has a value that no request may find.
+    /// Returns whether a range tombstone hides the value in this row of `key`.
     #[inline]
     pub(crate) fn is_deleted(&self, key: &[u8], row: &Row) -> bool {
         self.deleted_at(key, row).is_some()
     }
 
-    /// The revision of the deletion that has removed the value of this row.
+    /// Returns the revision of the range tombstone that hides the value in this row, if any.
     #[inline]
     pub(super) fn deleted_at(&self, key: &[u8], row: &Row) -> Option<u64> {
         self.deleted_up_to(key).filter(|last| row.content.as_ref().is_some_and(|content| content.version <= *last))
     }
 
-    /// Before a command reads the row of `key`.
+    /// Removes the value of `key` if a range tombstone hides it. Commands call this before they read a row.
     #[inline]
     pub(super) fn sweep_key(&mut self, key: &[u8], batch: &mut Batch) -> Result<(), EngineError> {
         planted!(WriteOverDeleted, return Ok(()));
@@ -69,7 +71,7 @@ impl KvMachine {
         Ok(())
     }
 
-    /// Deletes the keys of `range` that the shard has.
+    /// Applies `DeleteRange` to the part of `range` that lies within this shard.
     pub(super) fn delete_range(
         &mut self,
         epoch_version: u64,
@@ -96,12 +98,13 @@ impl KvMachine {
         Ok(Reply::Deleted { is_at_boundary: end == self.shard.range.end, end })
     }
 
-    /// Sweeps a slice of the deleted rows.
+    /// Applies `Sweep`: removes the next batch of rows that a range tombstone hides.
     pub(super) fn sweep(&mut self, batch: &mut Batch) -> Result<Reply, EngineError> {
         probe!(RangeDeletions, self.has_deleted_ranges(), "the rows of a deleted range are swept in slices");
         self.sweep_last(SLICE, batch).map(|()| Reply::Done)
     }
 
+    /// Sweeps rows under the newest range tombstone, up to the limits, and then shrinks or drops the tombstone.
     fn sweep_last(
         &mut self,
         (rows_max, bytes_max): (Threshold<usize>, usize),

@@ -1,4 +1,4 @@
-//! The encoding of commands in the log. A write has the same form there as on the wire, see [`crate::wire::encoding`].
+//! The encoding of commands in the raft log. A write is encoded as on the wire, see [`crate::wire::encoding`].
 
 use std::borrow::Cow::{self, Borrowed};
 
@@ -14,7 +14,7 @@ use crate::{
     },
 };
 
-/// A [`Command`] in the log. The place of a variant is its tag.
+/// The serialized form of a [`Command`] in the raft log. A variant's position is its tag, so the order must not change.
 #[derive(Serialize, Deserialize)]
 enum Logged<'a> {
     Set { epoch_version: u64, form: Set<'a> },
@@ -39,7 +39,7 @@ enum Logged<'a> {
     SetClock { time: u64, ends_outage: bool, wall: Option<WallTime> },
 }
 
-/// Whether these are the bytes of an `Absorb`. Each entry is looked at, so this decodes nothing.
+/// Returns whether an encoded command is an `Absorb`. This runs for every entry, so it checks the tag without decoding.
 #[inline]
 pub(super) fn is_absorb(command: &[u8]) -> bool {
     command.starts_with(&[crate::wire::VERSION, 11])
@@ -156,7 +156,7 @@ mod tests {
         wire::{Edit, Ttl, VERSION, When, Write, WriteDetail, decode, encode},
     };
 
-    /// The bytes are those in the logs of the releases, after the version byte.
+    /// The expected bytes are what released builds write to their logs, after the version byte.
     #[test]
     fn commands_keep_their_bytes() {
         let (epoch_version, conf_ver, replica, shard) = (4, 5, ReplicaId(6), ShardId(7));

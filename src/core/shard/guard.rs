@@ -1,14 +1,16 @@
-//! The guard between stored rows and all reads. src/core/shard/README.md has the table of paths and guards.
+//! The checks that every read applies to stored rows. `src/core/shard/README.md` lists each read path against each
+//! guard.
 //!
-//! A [`ShardView`] gives rows only of a shard that serves them, and only as [`Guarded`] rows. Their fields are private
-//! to this file, so a read gets a value in one of three ways, each of which deals with locks and TTLs:
-//! [`Guarded::current`], [`Guarded::pinned`] and [`Guarded::seen`]. The `tidy` test keeps reads from the table itself.
+//! A [`ShardView`] returns rows only if the shard serves them, and only as [`Guarded`] rows. Their fields are private
+//! to this file, so a read must get the value through one of three methods, each of which handles locks and TTLs:
+//! [`Guarded::current`], [`Guarded::pinned`] and [`Guarded::seen`]. The `tidy` test forbids reading the data table
+//! directly.
 //!
 //! Invariants:
-//! - view and descriptor are of the same commit, so a read never returns a key that the shard did not own;
-//! - no read finds a row of a replica whose rows a snapshot is replacing (story
+//! - the view and the descriptor come from the same commit, so a read never returns a key that the shard did not own;
+//! - no read sees a row of a replica while a raft snapshot is replacing its rows (story
 //!   `no_read_sees_a_half_installed_snapshot`);
-//! - no read finds a value in a deleted range, and no page lists a private row or ends at one.
+//! - no read sees a value under a range tombstone, and no page lists a private row or ends at one.
 
 use std::cell::{Cell, OnceCell};
 
@@ -25,20 +27,20 @@ use crate::{
     wire::{LockOwner, ScanDetail, Seen, TxnId, WriteId},
 };
 
-/// No read finds a key that expired more than so many milliseconds ago. Without this margin each read of a shard in
-/// which keys expire all the time would wait for a commit.
+/// The grace period in milliseconds for which reads may still return an expired key. After that, the key is *overdue*.
+/// Without this margin, every read in a shard with constantly expiring keys would wait for a commit.
 pub(crate) const OVERDUE_MILLIS: u64 = 10;
 
 /// The shard does not own the key in this view, or there is no such replica.
 #[derive(Debug, PartialEq, Eq)]
 pub struct NotOwned;
 
-/// Some keys, and the start of the next page.
+/// A page of keys, and the start of the next page.
 type KeyPage = (Vec<Bytes>, Option<Bytes>);
 
 impl KvMachine {
-    /// Whether reads and cuts may take this shard's keys for current. Those of a frozen shard may have changed
-    /// in its left neighbour.
+    /// Returns whether this shard's rows are current, so that reads and consistent snapshots may use them. The keys of
+    /// a frozen shard may already have changed in its left neighbour.
     #[inline]
     pub(crate) fn is_serving(&self) -> bool {
         planted!(FrozenReads, return true);
@@ -46,33 +48,34 @@ impl KvMachine {
     }
 }
 
-/// A shard in a view. Its descriptor is read once, for all reads of a turn.
+/// Read access to one shard in an engine view. The shard descriptor is loaded once, and shared by all reads of a turn.
 pub struct ShardView<'a> {
-    /// The view.
+    /// The underlying engine view.
     pub view: &'a View,
     shard: ShardId,
-    /// The applied index, and the machine.
+    /// The applied index and the state machine, loaded from the view on first use.
     machine: OnceCell<Result<Option<(u64, KvMachine)>, EngineError>>,
-    /// The same, if the caller has them.
+    /// The applied index and the state machine, if the caller supplied them. Takes precedence over `machine`.
     known: Option<(u64, &'a KvMachine)>,
-    /// Whether a snapshot is replacing the replica's rows in this view.
+    /// Whether a raft snapshot is replacing the replica's rows in this view. Loaded on first use.
     pub(crate) is_installing: OnceCell<bool>,
 }
 
 impl<'a> ShardView<'a> {
-    /// `shard` in `view`.
+    /// Creates a reader for `shard` in `view`.
     pub fn new(view: &View, shard: ShardId) -> ShardView<'_> {
         ShardView { view, shard, machine: OnceCell::new(), known: None, is_installing: OnceCell::new() }
     }
 
-    /// The same view, for a caller that has the replica's `machine` at the view's `applied` index.
+    /// Returns a copy of this view that uses the caller's `machine` instead of loading it. The machine must be at the
+    /// view's `applied` index.
     pub(crate) fn with_machine(&self, applied: u64, machine: &'a KvMachine) -> Result<ShardView<'a>, EngineError> {
         let is_installing = self.is_installing()?.into();
         Ok(ShardView { known: Some((applied, machine)), is_installing, ..ShardView::new(self.view, self.shard) })
     }
 
-    /// The machine, if the shard serves `key` in this view. Each read of rows passes this. A frozen shard serves no
-    /// key, and neither does a replica that has lost some old rows to a snapshot, or lacks some new ones.
+    /// Returns the state machine if the shard serves `key` in this view. Every row read goes through this check. A
+    /// frozen shard serves no keys, and neither does a replica with a partly installed raft snapshot.
     #[inline]
     pub(super) fn owner_of(&self, key: &[u8]) -> Result<Option<&KvMachine>, EngineError> {
         if self.is_installing()? {
@@ -83,7 +86,8 @@ impl<'a> ShardView<'a> {
         Ok(machine.filter(|machine| machine.is_serving() && machine.shard().range.contains(key)))
     }
 
-    /// The record of an installation is in the same commits as its rows, so the view itself shows it.
+    /// Returns whether a raft snapshot is being installed. The installation record is committed with the snapshot's
+    /// rows, so the view itself shows it.
     #[inline]
     fn is_installing(&self) -> Result<bool, EngineError> {
         planted!(ReadDuringInstall, return Ok(false));
@@ -98,12 +102,12 @@ impl<'a> ShardView<'a> {
         matches!(self.machine(), Ok(Some((_, machine))) if machine.is_frozen())
     }
 
-    /// The applied index of the replica in this view; zero if it has no data there.
+    /// Returns the replica's applied index in this view, or zero if it has no data there.
     pub fn applied(&self) -> Result<u64, EngineError> {
         Ok(self.machine()?.map_or(0, |(applied, _)| applied))
     }
 
-    /// The time of the shard in this view, see [`KvMachine::time`].
+    /// Returns the shard time in this view, see [`KvMachine::time`].
     pub fn time(&self) -> Result<u64, EngineError> {
         Ok(self.machine()?.map_or(0, |(_, machine)| machine.time()))
     }
@@ -119,7 +123,7 @@ impl<'a> ShardView<'a> {
         Ok(machine.as_ref().map_err(Clone::clone)?.as_ref().map(|(applied, machine)| (*applied, machine)))
     }
 
-    /// The row of `key`.
+    /// Reads the row of `key`, if the shard serves that key in this view.
     #[inline]
     pub(crate) fn row(&self, key: &[u8]) -> Result<Result<Guarded, NotOwned>, EngineError> {
         planted!(DropRangeCheck | ReadAcrossSplit, {
@@ -141,15 +145,15 @@ impl<'a> ShardView<'a> {
         Ok(Ok(row))
     }
 
-    /// `machine` is that of [`Self::owner_of`].
+    /// Returns the shard, epoch and applied index for a read trace. `machine` must come from [`Self::owner_of`].
     fn as_of(&self, machine: &KvMachine) -> AsOf {
         let applied = self.applied().expect("the machine was read with this index");
         AsOf { shard: self.shard, epoch: machine.shard().epoch, applied }
     }
 
-    /// Gives the rows of `range` to `take` until it refuses one, or they have about `bytes_max` bytes. Gives the position
-    /// of the next page, which may be in the next shard, and the end of this shard. The shard must own `range.start`. A
-    /// descending scan gives no rows if the range reaches beyond the shard.
+    /// Passes the rows of `range` to `take`, until it returns false or the rows total about `bytes_max` bytes. Returns
+    /// the position of the next page, which may be in the next shard, and this shard's end key. The shard must own
+    /// `range.start`. A descending scan yields no rows if the range extends beyond the shard.
     pub(crate) fn scan(
         &self,
         range: &KeyRange,
@@ -160,7 +164,8 @@ impl<'a> ShardView<'a> {
         self.scan_for(ScanDetail::Values, range, order, bytes_max, take)
     }
 
-    /// As [`Self::scan`]. Unless `detail` has values, these are not read, and are empty in the rows.
+    /// Scans like [`Self::scan`], but reads values only if `detail` includes them. Otherwise the rows have empty
+    /// values.
     pub(crate) fn scan_for(
         &self,
         detail: ScanDetail,
@@ -183,7 +188,8 @@ impl<'a> ShardView<'a> {
         self.scan_rows(range, order, bytes_max, rows, take)
     }
 
-    /// The stored bytes of the first rows of `range`, and the start of the next page. It shows no key and no value.
+    /// Returns the stored size in bytes of the first rows of `range`, and the start of the next page. Exposes no keys
+    /// or values.
     pub(crate) fn size(
         &self,
         range: &KeyRange,
@@ -206,7 +212,8 @@ impl<'a> ShardView<'a> {
         Ok(scanned.map(|(next, _)| (bytes, next)))
     }
 
-    /// The first keys of `range` that a transaction may write. It looks at about `rows_max` rows, and shows no value.
+    /// Returns the first keys in `range` that are locked for writing, and the start of the next page. Examines about
+    /// `rows_max` rows, and exposes no values.
     pub(crate) fn locked_keys(
         &self,
         range: &KeyRange,
@@ -227,7 +234,8 @@ impl<'a> ShardView<'a> {
         Ok(Ok((keys, flagged.next.map(Bytes::from))))
     }
 
-    /// `rows_in` gives key, row and stored length of the rows between a start and an end, in `order`.
+    /// Implements all scans. `rows_in` yields the key, row and stored length of each row between a start and an end
+    /// key, in `order`.
     fn scan_rows<I: Iterator<Item = Result<(Vec<u8>, Row, usize), EngineError>>>(
         &self,
         range: &KeyRange,
@@ -259,7 +267,7 @@ impl<'a> ShardView<'a> {
                 continue;
             };
             let (key, row, stored_bytes) = match row {
-                // The page may be full without that row.
+                // End the page before a corrupt value instead of failing, since the caller may not need that row.
                 Err(EngineError::DamagedValue(key)) if last.is_some() => {
                     stop = Some(order.position_of(key));
                     break;
@@ -273,7 +281,7 @@ impl<'a> ShardView<'a> {
             gaps.meet(&key, row.content.is_none() && row.lock.is_none());
             let guarded = Guarded::new(machine, &key, row);
             let row = &guarded.row;
-            // Rows of missing keys count, so that a page ends among many of them.
+            // Rows without a value also count towards the limit, so that a page ends even in a long run of them.
             let length = key.len() + row.content.as_ref().map_or(stored_bytes, |content| content.value.len());
             let is_deleted = row.content.is_none() && !row.writes.is_empty();
             if let Some(claimed) = &mut claimed {
@@ -301,8 +309,8 @@ impl<'a> ShardView<'a> {
 }
 
 impl Row {
-    /// Whether this row of `key` is only a primary lock or a bucket of write ids. A client's key may happen to have
-    /// such a name, and then has a value, or the lock of a transaction that may give it one.
+    /// Returns whether this row of `key` is internal: only a primary lock or a bucket of write ids. A client's key may
+    /// collide with such a key, but then it has a value, or the lock of a transaction that may write one.
     #[inline]
     pub(crate) fn is_private(&self, key: &[u8]) -> bool {
         self.content.is_none()
@@ -310,40 +318,41 @@ impl Row {
     }
 }
 
-/// The start of a linearizable read, as locks and TTLs see it.
+/// The parameters that determine which locks and expired values a linearizable read must wait for.
 #[derive(Clone, Copy)]
 pub(crate) struct Since {
-    /// The read must not answer with a value that expires before this time of the shard.
+    /// The read must not return a value that expires before this shard time.
     pub overdue: u64,
-    /// The transaction that the read has waited for at its key. Any other has locked that key during the read.
+    /// The transaction that the read has already waited for at its key. Any other lock on that key was taken after the
+    /// read began.
     pub waited: Option<TxnId>,
 }
 
-/// A key as a linearizable read finds it.
+/// The state of a key, as seen by a linearizable read.
 pub(crate) enum Current {
-    /// The content at the moment of the view.
+    /// The key's content as of the view. No lock blocks the read.
     Free(Option<Content>),
-    /// The content under a lock that was taken during the read. It may be older than the view.
+    /// The content under a write lock that was taken after the read began. It may be older than the view.
     BeforeLock(Option<Content>),
     /// The read has to wait until this transaction releases the key.
     Locked(LockOwner),
-    /// The value expired at this time of the shard. The read has to wait for its removal.
+    /// The value expired at the given shard time. The read has to wait for its removal.
     Expired(u64),
 }
 
-/// A key in a pinned view, whose reader can wait for nothing.
+/// The state of a key in a pinned view, whose reader cannot wait for locks or expiry.
 pub(crate) struct Pinned {
     pub content: Option<Content>,
-    /// The transaction that may have committed another content, and the version that it has reserved.
+    /// The transaction that may have committed a newer value, and the version that it has reserved.
     pub writer: Option<(LockOwner, u64)>,
 }
 
-/// A row of a shard that serves it, without the value if that lies in a deleted range.
+/// A row whose key the shard serves. The value is omitted if a range tombstone hides it.
 pub(crate) struct Guarded {
     row: Row,
-    /// The revision of the range deletion that has removed the value, or zero.
+    /// The revision of the range tombstone that hides the value, or zero if there is none.
     deleted_at: u64,
-    /// The latest time in the shard's log.
+    /// The latest timestamp in the shard's applied log.
     logged_time: u64,
 }
 
@@ -362,7 +371,7 @@ impl Guarded {
         KeyState { version: self.row.content.as_ref().map(|content| content.version), is_locked: self.lock().is_some() }
     }
 
-    /// The lock on the key.
+    /// Returns the lock on the key, if any.
     pub fn lock(&self) -> Option<&RowLock> {
         self.row.lock.as_deref()
     }
@@ -376,7 +385,7 @@ impl Guarded {
         self.row.content.as_ref()?.expiry.filter(|expiry| *expiry < time)
     }
 
-    /// For gets, scans and lists.
+    /// Returns the key's state for a linearizable read: a get, a scan or a watch's list.
     #[inline]
     pub fn current(self, since: Since) -> Current {
         let expired = self.expiry_before(since.overdue);
@@ -389,10 +398,12 @@ impl Guarded {
         };
         let may_write = lock.reserved.is_some();
         planted!(ReadPastHold, let may_write = false);
-        // The write of a lock that was there when the read began may be acknowledged already.
+        // A lock from before the read began blocks it, since that transaction may already be acknowledged. A later lock
+        // does not.
         let is_later = since.waited.is_some_and(|id| id != lock.owner.id);
         probe!(Ttls, is_later && may_write, "a read passes a hold that began during it");
-        // No lock lets its key be removed, not even one that only reads.
+        // An expired key cannot be removed while it is locked, even by a read lock, so the read must wait for the
+        // release.
         if may_write && !is_later || expired.is_some() {
             Current::Locked(lock.owner)
         } else if may_write {
@@ -402,8 +413,9 @@ impl Guarded {
         }
     }
 
-    /// For cuts and exports. A value is left out if it is overdue by the time in the log: no later leader's clock is
-    /// behind that time, so no later read finds the value. A locked value stays, since its transaction may renew it.
+    /// Returns the key's state for a consistent snapshot or an export. A value is omitted if it is overdue by the
+    /// timestamp in the log: no later leader's clock is behind that timestamp, so no later read can return the value. A
+    /// locked value is kept, since its transaction may renew the TTL.
     pub fn pinned(self) -> Pinned {
         let overdue = self.logged_time.saturating_sub(OVERDUE_MILLIS);
         let is_gone = self.row.lock.is_none() && self.expiry_before(overdue).is_some();
@@ -411,8 +423,8 @@ impl Guarded {
         Pinned { content: self.row.content.filter(|_| !is_gone), writer }
     }
 
-    /// For a transaction that reads without locks, and takes them if a key is in doubt. `revision` is that of the view,
-    /// and `removed` that of the last known removal of the key.
+    /// Returns the key's state for a transaction that reads without locks, and falls back to locking if a key is in
+    /// doubt. `revision` is the view's revision, and `removed` is the revision of the key's last known removal.
     pub(super) fn seen(&self, needs_value: bool, (time, overdue): (u64, u64), revision: u64, removed: u64) -> Seen {
         let is_over = self.expiry_before(overdue).is_some();
         let is_in_doubt = is_over || self.row.writer().is_some();

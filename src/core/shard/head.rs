@@ -1,6 +1,6 @@
-//! Rows without their values. The B-tree has the first bytes and the hash of each long value, so a write, a split, a
-//! sweep and the walk for TTLs need no read from the file of long values, which could wait for the disk. Only a
-//! row with a long head is read: one with a lock, a write id or a named end, or with very large numbers.
+//! Reads row headers without their values. The B-tree stores the first bytes and the hash of each long value, so
+//! writes, splits, sweeps and the TTL scan need not read the value log, which could block on the disk. The full row is
+//! read only if its header is long: if it has a lock, a write id, an absolute TTL deadline or very large numbers.
 
 use bytes::Bytes;
 
@@ -12,18 +12,19 @@ use crate::{
     types::Order,
 };
 
-/// All that is known of a row beside its value.
+/// A row's metadata and stats, without its value.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Head {
-    /// Its value is empty.
+    /// The decoded row, with an empty value.
     pub row: Row,
     pub sums: Sums,
-    /// Of the whole row, without its key.
+    /// The encoded size of the whole row in bytes, excluding its key.
     pub bytes: usize,
 }
 
 impl Head {
-    /// `whole` reads the row, if the head is longer than the part that is at hand.
+    /// Decodes a row header from `glimpse`. Calls `whole` to read the full row if the header is longer than the
+    /// available prefix.
     #[inline]
     pub(super) fn new(
         key: &[u8],
@@ -48,17 +49,18 @@ impl Head {
         Ok(Head { row: head, sums: Sums::of_parts(key, &row, row.len() - head_bytes), bytes: row.len() })
     }
 
-    /// Whether it has to be read from a long value, unless only its numbers make it so long.
+    /// Returns whether the header has a lock, write ids or an absolute TTL deadline, so that decoding it may require
+    /// reading a long value. Headers that are long only because of large numbers are not detected.
     pub fn is_long(&self) -> bool {
         self.row.lock.is_some() || !self.row.writes.is_empty() || self.row.named_end.is_some()
     }
 
-    /// The head of the row of `key`.
+    /// Reads the header of the row of `key`.
     pub fn read(view: &View, key: &[u8]) -> Result<Option<Head>, EngineError> {
         view.glimpse(Table::Data, key)?.map(|row| Head::new(key, row, || view.get(Table::Data, key))).transpose()
     }
 
-    /// As [`View::scan`].
+    /// Scans the row headers from `start` to `end` in ascending order, like [`View::scan`].
     pub fn scan<'a>(
         view: &'a View,
         start: &[u8],
@@ -67,7 +69,7 @@ impl Head {
         Head::scan_in(Order::Ascending, view, start, end)
     }
 
-    /// As [`View::scan_in`].
+    /// Scans the row headers from `start` to `end` in `order`, like [`View::scan_in`].
     pub fn scan_in<'a>(
         order: Order,
         view: &'a View,

@@ -1,4 +1,5 @@
-//! The state of a shard. Writes, changes of its members and splits have files of their own.
+//! The state of a shard's state machine, and the row accessors that all commands share. Writes, membership changes and
+//! splits are applied in their own modules.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -24,57 +25,63 @@ use crate::{
     wire::{Changed, Happened, RangeAnswer},
 };
 
-/// The bits of a version from this one on are its *generation*. After a recovery from a lost majority, the generation is
-/// the number of losses. That is above all earlier versions, because no shard makes 2^44 writes between two losses. A
-/// restore from a backup raises the generation too.
+/// The lowest bit of a version's *generation*, which occupies the high bits. After a recovery from a lost majority, the
+/// generation is the number of such losses. New versions then exceed all earlier ones, because no shard applies 2^44
+/// writes between two losses. A restore from a backup also raises the generation.
 const GENERATION_BIT: u32 = 44;
 
-/// The revision and the time of a cluster's first shards are multiples of this. Years of use cannot be simulated, so
-/// some seeds begin with high revisions, and with clocks that lie far apart.
+/// The initial revision and time of a new cluster's shards are multiples of this value, which is zero in production.
+/// The simulator cannot run for years, so some seeds use it to start with high revisions and widely differing shard
+/// clocks.
 const FIRST_AGE: Threshold<u64> = threshold!("first-shard-age", 0);
 
-/// The state of one replica: its descriptor, and sums over its rows.
+/// The key-value state machine of one replica: the shard descriptor, statistics over its rows, and other replicated
+/// metadata. The rows themselves are stored in the engine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KvMachine {
     pub(super) shard: Shard,
-    /// Of all rows in the range.
+    /// The size and checksum of all rows in the shard's range.
     pub(super) sums: Sums,
     pub(super) preparation: Option<Preparation>,
-    /// Grows with each write. A value's version is the revision of its write.
+    /// A counter that increases with each write. A value's version is the revision at which it was written.
     pub(crate) revision: u64,
-    /// The time of the shard in milliseconds: the latest that an applied entry had. Zero until a key gets a TTL.
+    /// The shard time in milliseconds: the latest timestamp of any applied entry. Zero until a key gets a TTL.
     pub(super) time: u64,
-    /// A transaction with a number up to this one gets no new primary lock here.
+    /// The highest transaction number for which new primary locks are rejected, so that an aborted transaction cannot
+    /// commit later.
     pub(super) fence: u64,
-    /// The state of merges and of deleted ranges, absent until a shard has had either or a pinned boundary.
+    /// The state of merges, pinned boundaries and range tombstones. `None` until the shard has had one of them.
     pub(super) tail: Option<Box<Tail>>,
-    /// The summary of the client sessions, whose entries have rows of their own.
+    /// A summary of the client sessions. The sessions themselves are stored in separate rows.
     pub(super) sessions: Sessions,
-    /// The entries of `sessions`, only while the machine travels in a snapshot, a split or a merge.
+    /// The entries of `sessions`. Filled only while the machine is transferred in a raft snapshot, a split or a merge.
     pub(super) packed_sessions: SessionTable,
-    /// The summary of the results that retries of transactions get, which have rows of their own.
+    /// A summary of the transaction results that are kept for retries. The results themselves are stored in separate
+    /// rows.
     pub(super) replays: Replays,
-    /// The entries of `replays`, only while the machine travels.
+    /// The entries of `replays`. Filled only while the machine is transferred in a raft snapshot, a split or a merge.
     pub(super) packed_replays: ReplayTable,
-    /// Relates `time` to wall clocks and outages. Absent until a leader has logged it, from cluster version 18 on.
+    /// The offsets from `time` to wall clocks, and the total outage time. `None` until a leader logs them, which
+    /// requires cluster version 18.
     pub(super) clock: Option<ClockState>,
 
-    // The fields from here on are not in the row.
+    // The remaining fields exist only in memory, and are not persisted.
     pub(super) removals: Removals,
     pub(super) commits: Commits,
-    /// Whether a command had a time since the last call of `take_is_timed`.
+    /// Whether a command with a timestamp was applied since the last call of `take_is_timed`.
     pub(super) is_timed: bool,
-    /// Bytes of the rows that were read since the last call of `take_bytes_read`.
+    /// The bytes of rows read since the last call of `take_bytes_read`.
     pub(super) bytes_read: u64,
-    /// Bytes of the rows that transactions may have copied since that call, which ends each entry.
+    /// The bytes of rows that transactions may have copied in the current log entry. `take_bytes_read` resets it after
+    /// each entry.
     pub(super) entry_bytes: u64,
-    /// Events since the last call of `take_events`.
+    /// The events emitted since the last call of `take_events`.
     pub(super) events: Vec<Event>,
-    /// Changes of rows since the last call of `take_changes`.
+    /// The row changes since the last call of `take_changes`.
     pub(super) changes: Vec<RowChange>,
     /// The range that a command has deleted since the last call of `take_deleted_range`.
     pub(super) deleted_range: Option<KeyRange>,
-    /// Changes of values since the last call of `take_news`.
+    /// The value changes to report to watches, since the last call of `take_news`.
     pub(super) news: Vec<Changed>,
 }
 
@@ -104,21 +111,21 @@ crate::tagged_fields!(KvMachine {
     2 => clock,
 });
 
-/// The part of a row that is counted and reported.
+/// The parts of a row that are needed to update the shard stats and to report a change.
 pub(super) struct Stored {
     sums: Sums,
     state: RowState,
-    /// Its value, if that was read, and is too long to be written again for a new head.
+    /// The row's value, if it was read and is too long to rewrite when only the header changes.
     long_value: Option<Bytes>,
 }
 
 impl Stored {
-    /// The row of `key` with these bytes and this content.
+    /// Summarizes the row of `key` from its encoded bytes and its decoded content.
     pub fn new(key: &[u8], row: Option<&[u8]>, content: Option<&Content>) -> Stored {
         Stored::with_sums(row.map_or_else(Sums::default, |row| Sums::of(key, row)), content)
     }
 
-    /// The row with these sums and this content.
+    /// Summarizes a row whose size and checksum are already known.
     pub fn with_sums(sums: Sums, content: Option<&Content>) -> Stored {
         let version = content.map(|content| content.version);
         let expiry = content.and_then(|content| content.expiry);
@@ -128,56 +135,57 @@ impl Stored {
     }
 }
 
-/// A split that was prepared.
+/// A split that has been prepared but not yet applied.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Preparation {
     /// The first key of the right half.
     pub key: Bytes,
-    /// The new shard.
+    /// The id of the new shard.
     pub shard: ShardId,
-    /// Changes left of the key since the preparation.
+    /// The net change in size and checksum of the rows left of the split key, since the split was prepared.
     pub changed: Sums,
 }
 
-/// The effect of a command on the store.
+/// A side effect of an applied command that the store must handle.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// A membership change or a snapshot gave the replica another descriptor.
+    /// A membership change or a raft snapshot changed the shard descriptor.
     DescriptorChanged {
         /// The new descriptor.
         shard: Shard,
-        /// The replica that left, if one did.
+        /// The peer that was removed, if any.
         removed: Option<Peer>,
     },
-    /// The right half became a shard of its own.
+    /// The shard was split, and its right half became a new shard.
     Split {
-        /// The old shard.
+        /// The descriptor of the original shard, which keeps the left half.
         left: Shard,
-        /// The new shard's machine, from which its replicas start.
+        /// The initial state machine for the replicas of the new shard.
         right: Box<KvMachine>,
     },
-    /// The shard serves nothing more.
+    /// The shard was frozen for a merge, and no longer serves requests.
     Frozen(Shard),
     /// The shard has taken over the keys of its right neighbour.
     Absorbed {
-        /// The grown shard.
+        /// The descriptor of the surviving shard, with its extended range.
         left: Shard,
-        /// The shard that has ended.
+        /// The descriptor of the shard that was merged away.
         right: Shard,
-        /// The last revision of that one.
+        /// The last revision of the shard that was merged away.
         revision: u64,
     },
 }
 
 impl KvMachine {
-    /// A shard whose rows add up to `sums`, where no write is known.
+    /// Creates the state machine for a shard whose existing rows add up to `sums`, with no record of earlier writes.
     pub fn new(shard: Shard, sums: Sums) -> KvMachine {
-        // Writes may be lost, but none of their versions comes again.
+        // Start a new generation: a recovery may lose writes, but their versions must never be reused.
         let revision = shard.epoch.losses() << GENERATION_BIT;
         KvMachine { shard, sums, revision, ..KvMachine::blank() }.opened()
     }
 
-    /// This machine, which has seen none of the commands that made it.
+    /// Resets the in-memory records of recent removals and commits, which a newly loaded machine lacks up to its
+    /// current revision.
     pub(super) fn opened(self) -> KvMachine {
         KvMachine { removals: Removals::since(self.revision), commits: Commits::since(self.revision), ..self }
     }
@@ -193,77 +201,79 @@ impl KvMachine {
         Reply::Range(if end.is_empty() { RangeAnswer::Done } else { RangeAnswer::Next(end.clone().into()) })
     }
 
-    /// `key` was not removed after this revision.
+    /// Returns an upper bound for the revision at which `key` was last removed.
     pub(super) fn last_removal(&self, key: &[u8]) -> u64 {
         planted!(IgnoreRemovals, return 0);
         self.removals.latest(key)
     }
 
-    /// Returns this machine, which now also refuses the primary locks that `other` refuses.
+    /// Returns this machine with the transaction fence of `other`, so that it rejects the same primary locks.
     pub(crate) fn with_fence_of(self, other: &KvMachine) -> KvMachine {
         KvMachine { fence: other.fence, ..self }
     }
 
-    /// A shard without keys.
+    /// Creates the state machine for a shard without keys.
     pub fn empty(shard: Shard) -> KvMachine {
         KvMachine::new(shard, Sums::default())
     }
 
-    /// One of a cluster's first shards.
+    /// Creates the state machine for one of the initial shards of a new cluster.
     pub(crate) fn first(shard: Shard) -> KvMachine {
         let age = FIRST_AGE.get() * (shard.id.0 % 7);
         let machine = KvMachine::empty(shard);
         KvMachine { revision: machine.revision + age, time: age, ..machine }.opened()
     }
 
-    /// The descriptor.
+    /// Returns the shard descriptor.
     pub fn shard(&self) -> &Shard {
         &self.shard
     }
 
-    /// Bytes of keys and values.
+    /// Returns the total size of the shard's keys and values in bytes.
     pub fn bytes(&self) -> u64 {
         self.sums.bytes
     }
 
-    /// Size and content.
+    /// Returns the size and checksum of the shard's rows.
     pub fn sums(&self) -> Sums {
         self.sums
     }
 
-    /// The revision of the last write.
+    /// Returns the revision of the last write.
     pub fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// Takes out the changes of values since the last call, for watches.
+    /// Drains the value changes since the last call, which the store reports to watches.
     pub(crate) fn take_news(&mut self) -> std::vec::Drain<'_, Changed> {
         self.news.drain(..)
     }
 
-    /// The split that was prepared last and not done.
+    /// Returns the most recently prepared split, unless it has been applied.
     pub fn preparation(&self) -> Option<&Preparation> {
         self.preparation.as_ref()
     }
 
-    /// The time of the shard in milliseconds, as the last entry with a time had it. Zero if no key ever had a TTL.
+    /// Returns the shard time in milliseconds, as of the last applied entry with a timestamp. Zero if no key has ever
+    /// had a TTL.
     pub fn time(&self) -> u64 {
         self.time
     }
 
-    /// A command has this time; zero if it has none.
+    /// Advances the shard time to a command's timestamp. Zero means that the command has no timestamp.
     pub(super) fn learn_time(&mut self, time: u64) {
         self.time = self.time.max(time);
         self.is_timed |= time > 0;
     }
 
-    /// Whether the counters are what the rows say.
+    /// Recomputes the shard stats from the rows in `view`, and returns whether they match the tracked stats.
     pub fn is_counted_right(&self, view: &View) -> Result<bool, EngineError> {
         let range = &self.shard.range;
         Ok(Sums::count(view.scan(Table::Data, &range.start, &range.end)?)? == self.sums)
     }
 
-    /// Whether the proposer knew the present range, the key is in it, and the shard still takes writes.
+    /// Returns whether a command may change `key`: the epoch is unchanged since the proposal, the key is in range, and
+    /// the shard is not frozen.
     pub(super) fn is_current(&self, epoch_version: u64, key: &[u8]) -> bool {
         let is_current = epoch_version == self.shard.epoch.version && self.shard.range.contains(key);
         planted!(DropEpochCheck, let is_current = true);
@@ -271,7 +281,7 @@ impl KvMachine {
         is_current && !self.is_frozen()
     }
 
-    /// The bytes of the row of `key`, for a command.
+    /// Reads the encoded row of `key` while applying a command, after sweeping it if a range tombstone covers it.
     #[inline]
     pub(super) fn read_row(&mut self, key: &[u8], batch: &mut Batch) -> Result<Option<Bytes>, EngineError> {
         self.sweep_key(key, batch)?;
@@ -280,7 +290,8 @@ impl KvMachine {
         Ok(row)
     }
 
-    /// The row of `key` and its sums. Without `needs_value` its value may be empty, which saves the read of a long one.
+    /// Reads the current row of `key`, with its size and checksum. Unless `needs_value` is set, the returned value may
+    /// be empty, which avoids reading a long value from disk.
     pub(super) fn old_row(
         &mut self,
         key: &[u8],
@@ -300,7 +311,7 @@ impl KvMachine {
         Ok((row, sums))
     }
 
-    /// Writes the row of a key, or removes it, and counts the difference. Gives the sums of the new row.
+    /// Writes or removes the row of `key`, and updates the shard stats. Returns the size and checksum of the new row.
     pub(super) fn replace(&mut self, key: Bytes, old: Stored, new: &Row, cause: Cause, batch: &mut Batch) -> Sums {
         let (bytes, is_locked) = (new.encode(), new.lock.is_some());
         if new.content.as_ref().map(|content| content.version) != old.state.version && cause != Cause::Sweep {
@@ -313,7 +324,7 @@ impl KvMachine {
         let new = Stored::with_sums(sums, new.content.as_ref());
         self.count(&key, |sums| sums.minus(old.sums).plus(new.sums));
         match bytes {
-            // A primary lock is gone again before the next flush, and then costs that flush nothing.
+            // Mark the row as new: a primary lock is usually removed before the next flush, which can then skip it.
             Some(bytes) if cause == Cause::Lock && old.sums == Sums::default() => {
                 batch.put_new(Table::Data, &key, bytes)
             }
@@ -330,13 +341,14 @@ impl KvMachine {
         new.sums
     }
 
-    /// `key` has another content, which is the end of this row.
+    /// Records a change of the value of `key` for watches. `content` is the new content with its encoded row, or `None`
+    /// for a removal.
     fn announce(&mut self, key: &[u8], content: Option<(&Content, &Bytes)>, cause: Cause) {
         if content.is_none() {
             self.removals.add(key, self.revision);
         }
         let happened = match content {
-            // The history shares the bytes of most rows with the engine.
+            // For most rows, the watch history shares the value's buffer with the engine instead of copying it.
             Some((Content { version, expiry, value }, row)) => Happened::Put {
                 value: value_of(row, row.len() - value.len()),
                 version: *version,
@@ -349,6 +361,7 @@ impl KvMachine {
         planted!(SilentExpiry, self.news.pop_if(|changed| matches!(changed.happened, Happened::Expire)));
     }
 
+    /// Applies `change` to the shard stats, and also to those of a prepared split if `key` is in its left half.
     fn count(&mut self, key: &[u8], change: impl Fn(Sums) -> Sums) {
         self.sums = change(self.sums);
         let Some(preparation) = &mut self.preparation else { return };

@@ -1,4 +1,4 @@
-//! A shard as the state machine of a raft group: each command goes to the file that applies it.
+//! Implements the raft [`Machine`] trait for a shard, and dispatches each command to the module that applies it.
 
 use std::sync::Arc;
 
@@ -76,7 +76,7 @@ impl Machine for KvMachine {
         let mut command: Command = format6::decode(command)?;
         match (&mut command, &self.preparation) {
             (Command::Write(Write { edit: Edit::Put(_), .. }, _), _) => self.revision = format6::KEY_VERSION - 1,
-            // The command's sums are those of rows without heads.
+            // Recompute the stats, because format 6 computed them over rows without headers.
             (Command::Split { left, .. }, Some(prepared)) => {
                 *left = Sums::count(batch.scan(Table::Data, &self.shard.range.start, &prepared.key)?)?;
             }
@@ -100,11 +100,11 @@ impl Machine for KvMachine {
     fn row_use(command: &Command) -> RowUse {
         match command {
             Command::Write(write, _) => row_use(write),
-            // The row is written again to forget an id, though its value stays.
+            // Expiring a write id rewrites the whole row, even though its value is unchanged.
             Command::Expire { .. } | Command::DeleteRange { .. } | Command::Sweep => RowUse::Copies,
             Command::Absorb { .. } => RowUse::Brings,
             Command::Txn(op, _) if op.may_multiply() => RowUse::Copies,
-            // The others count the rows that they copy, see `Reply::Crowded`.
+            // The other transaction commands limit the bytes that they copy themselves, see `Reply::Crowded`.
             Command::Txn(..) => RowUse::Reads,
             _ => RowUse::Replaces,
         }
@@ -147,7 +147,7 @@ impl Machine for KvMachine {
         std::mem::take(&mut self.is_timed)
     }
 
-    /// The row and the client sessions. Keys and values travel in chunks.
+    /// Encodes the machine's row together with its client sessions. Keys and values are sent separately, in chunks.
     fn snapshot(row: &[u8], view: &View) -> Result<Vec<u8>, EngineError> {
         Ok(KvMachine::decode(row)?.pack_sessions(view)?.row())
     }
@@ -167,7 +167,7 @@ impl Machine for KvMachine {
 fn row_use(write: &Write) -> RowUse {
     match (write.id.filter(|id| id.is_kept_in_row()), write.when, &write.edit) {
         (Some(_), When::Always, _) => RowUse::Reads,
-        // The row is written again to remember the id, also where the condition fails and the value stays.
+        // Storing the write id rewrites the whole row, even if the condition fails and the value is unchanged.
         (Some(_), ..) => RowUse::Copies,
         _ if write.detail == WriteDetail::OldValue || write.edit.copies_old() => RowUse::Copies,
         (_, When::Always, Edit::Put(_) | Edit::Remove) | (_, When::Present, Edit::Remove) => RowUse::Replaces,

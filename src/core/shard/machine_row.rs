@@ -1,4 +1,4 @@
-//! The row of a machine: which of its fields are stored. [`ShardRow`] has their encoding.
+//! Selects the fields of a [`KvMachine`] that are persisted in its row. [`ShardRow`] defines their encoding.
 
 use serde::{Serialize, Serializer};
 
@@ -31,8 +31,8 @@ impl Serialize for KvMachine {
 }
 
 impl KvMachine {
-    /// The machine with this row. A row of an older release may lack later fields, but a field that is there must be
-    /// whole: with a default in its place, this replica would apply entries in another way than the others.
+    /// Decodes a state machine from its stored row. A row from an older release may lack later fields, but any field
+    /// that is present must decode fully: substituting a default would make this replica diverge from the others.
     pub fn decode(row: &[u8]) -> Result<KvMachine, CodecError> {
         let ShardRow { first, time, fence, tail, sessions, packed_sessions, replays, packed_replays, tagged } =
             ShardRow::read(row)?;

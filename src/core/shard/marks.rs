@@ -1,4 +1,4 @@
-//! The marks that merges, deletions and administrators leave on a machine.
+//! Accessors for a shard's merge state, pinned boundary and range tombstones.
 
 use super::{KvMachine, tail::Tail};
 use crate::types::ShardId;
@@ -8,40 +8,40 @@ impl KvMachine {
         self.tail.get_or_insert_default()
     }
 
-    /// Whether the shard serves nothing, and waits to be merged into its left neighbour.
+    /// Returns whether the shard has stopped serving requests, and waits to be merged into its left neighbour.
     pub fn is_frozen(&self) -> bool {
         self.tail.as_ref().is_some_and(|tail| tail.is_frozen)
     }
 
-    /// Whether a member may not have applied the last merge yet. The shard is not split meanwhile.
+    /// Returns whether some member may not have applied the last merge yet. The shard cannot split until all have.
     pub fn is_grown(&self) -> bool {
         self.tail.as_ref().is_some_and(|tail| tail.is_grown)
     }
 
-    /// Whether an administrator has made the boundary at the shard's first key. Only an administrator removes such a
-    /// boundary.
+    /// Returns whether an administrator created the boundary at the shard's start key. Automatic merges never remove
+    /// such a boundary.
     pub fn is_pinned(&self) -> bool {
         self.tail.as_ref().is_some_and(|tail| tail.is_pinned)
     }
 
-    /// Whether rows of deleted ranges wait to be swept.
+    /// Returns whether the shard has range tombstones whose rows are not swept yet.
     pub fn has_deleted_ranges(&self) -> bool {
         self.tail.as_ref().is_some_and(|tail| !tail.deleted.is_empty())
     }
 
-    /// Whether its leader has to finish a merge or a deletion.
+    /// Returns whether the shard's leader still has to finish a merge or a range deletion.
     pub(crate) fn is_unsettled(&self) -> bool {
         self.is_frozen() || self.is_grown() || self.has_deleted_ranges()
     }
 
-    /// Returns this machine, with its first key marked as a boundary that an administrator has made.
+    /// Returns this machine with its start key pinned, as a boundary that an administrator created.
     pub(crate) fn pinned(mut self) -> KvMachine {
         self.tail_mut().is_pinned = true;
         self
     }
 
-    /// This machine, going on after a recovery with keys of `source`. A copy of a frozen shard stays frozen, since its
-    /// left neighbour may yet take over the original.
+    /// Returns this recovered machine with the merge state, pin and range tombstones that it inherits from `source`. A
+    /// copy of a frozen shard stays frozen, since its left neighbour may still absorb the original.
     pub(crate) fn with_tail_of(self, source: &KvMachine) -> KvMachine {
         let (own, old) = (&self.shard.range, &source.shard.range);
         let tail = source.tail.as_ref().map(|tail| Tail {

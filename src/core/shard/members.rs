@@ -1,5 +1,5 @@
-//! Changes of a shard's members. A replica comes as a learner, becomes a voter where it is, and goes. A change that was
-//! decided on an older `conf_ver` is void.
+//! Applies membership changes. A replica joins as a learner, is promoted to a voter on the same store, and is
+//! eventually removed. A change that is based on a stale `conf_ver` is a no-op.
 
 use super::{Event, KvMachine, Reply};
 use crate::types::{Peer, PeerRole, ReplicaId};
@@ -32,13 +32,13 @@ impl KvMachine {
         Reply::Changed(self.shard.clone())
     }
 
-    /// The last voter stays.
+    /// Returns whether `peer` may be removed. The last voter may not.
     fn may_go(&self, peer: &Peer) -> bool {
         peer.role == PeerRole::Learner || self.shard.voters().count() > 1
     }
 
-    /// Whether a peer can get this role: a new replica starts as a learner on a store that has none, and a learner
-    /// becomes a voter where it is.
+    /// Returns whether `peer` may take its role. A new replica must join as a learner, on a store without a replica of
+    /// this shard, and only an existing learner on the same store can become a voter.
     fn may_become(&self, peer: Peer) -> bool {
         match peer.role {
             PeerRole::Learner => self.shard.peer(peer.replica).is_none() && self.shard.peer_on(peer.store).is_none(),

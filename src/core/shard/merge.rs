@@ -1,11 +1,11 @@
-//! A merge takes three commands. `Freeze` ends the service of the right shard. `Absorb` brings its machine and its rows
-//! into the log of the left one. `Confirm` notes that all members of that shard have applied it.
-//! Nothing is rolled back.
+//! Applies shard merges, which take three commands. `Freeze` stops the right shard from serving. `Absorb` carries its
+//! state machine and rows into the left shard's log. `Confirm` records that all members of the left shard have applied
+//! the `Absorb`. A merge is never rolled back.
 //!
 //! Invariants:
-//! - a frozen shard changes nothing but its members and its clock, so each copy of its rows is final;
-//! - a shard is absorbed once, however often and late `Absorb` arrives;
-//! - no counter of either shard goes back, and no TTL gets shorter.
+//! - a frozen shard changes only its membership and its clock, so every copy of its rows is final;
+//! - a shard is absorbed only once, even if `Absorb` is duplicated or delayed;
+//! - no counter of either shard decreases, and no TTL is shortened.
 
 use super::{Content, Event, KvMachine, Reply, Row, Sums, kv::Stored, removals::Removals};
 use crate::{
@@ -17,7 +17,8 @@ use crate::{
 };
 
 impl KvMachine {
-    /// The machine of a frozen shard, if its rows are those that it has counted.
+    /// Decodes the state machine of a frozen shard. Returns `None` unless the accompanying rows match its range and
+    /// checksums.
     pub(crate) fn of_frozen(frozen: &Frozen) -> Option<KvMachine> {
         let machine = KvMachine::decode(&frozen.machine).ok()?;
         let sums = frozen.rows.iter().fold(Sums::default(), |sums, (key, row)| sums.plus(Sums::of(key, row)));
@@ -27,7 +28,8 @@ impl KvMachine {
         (machine.is_frozen() && are_own && has_sessions && has_replays && sums == machine.sums).then_some(machine)
     }
 
-    /// Void unless the rows are those that the proposer has measured: they must fit into one entry.
+    /// Applies `Freeze`. The command is a no-op if the rows have changed since the proposer measured them, because they
+    /// must fit into one log entry.
     pub(super) fn freeze(&mut self, epoch_version: u64, sums: Sums) -> Reply {
         let is_same = sums == self.sums;
         planted!(FreezeAnyRows, let is_same = true);
@@ -40,9 +42,10 @@ impl KvMachine {
         Reply::Done
     }
 
-    /// Whether this state shows that `right` has ended. The state of any replica may, however old it is.
+    /// Returns whether this state proves that `right` has been merged away. The proof holds on any replica, however
+    /// stale.
     pub(crate) fn has_absorbed(&self, right: &Shard) -> bool {
-        // A shard that begins there and has a later id was split off after the merge.
+        // A right neighbour with the same start key but a higher id must have been split off after the merge.
         let is_split_again =
             self.shard.range.end == right.range.start && self.tail.as_ref().is_some_and(|tail| tail.next > right.id);
         planted!(IgnoreNext, let is_split_again = false);
@@ -50,12 +53,13 @@ impl KvMachine {
             && (self.shard.range.contains(&right.range.start) || is_split_again)
     }
 
-    /// The answer to a shard that has ended. Its replicas stay until all members have its rows.
+    /// Returns the response to a shard that has been absorbed. That shard keeps its replicas until all members of this
+    /// one have its rows.
     pub(crate) fn absorbed(&self) -> RangeAnswer {
         if self.is_grown() { RangeAnswer::Unconfirmed } else { RangeAnswer::Done }
     }
 
-    /// Whether `Absorb` would take effect now.
+    /// Returns whether an `Absorb` of `right` would take effect in the current state.
     pub(super) fn may_absorb(&self, right: &Shard) -> bool {
         let is_frozen = self.is_frozen();
         planted!(FrozenAbsorbs, let is_frozen = false);
@@ -63,11 +67,13 @@ impl KvMachine {
         is_next && !is_frozen && !self.has_absorbed(right)
     }
 
-    /// `time` is that of this shard's leader. The store has freed the keys.
+    /// Applies `Absorb`. `time` is this shard's time at proposal. The store has already released the key range from any
+    /// other local replica.
     pub(super) fn absorb(&mut self, frozen: Frozen, time: u64, batch: &mut Batch) -> Result<Reply, EngineError> {
         let right = KvMachine::decode(&frozen.machine)?;
         if !self.may_absorb(&right.shard) {
-            // The copy that a recovery has made of an absorbed shard has a higher version.
+            // Also check the range: a recovered copy of an absorbed shard has a higher epoch version, so `has_absorbed`
+            // misses it.
             let has_key = self.shard.range.contains(&right.shard.range.start);
             let is_done = !self.is_frozen() && (has_key || self.has_absorbed(&right.shard));
             return Ok(if is_done { Reply::Range(self.absorbed()) } else { Reply::StaleEpoch(self.shard.clone()) });
@@ -113,7 +119,7 @@ impl KvMachine {
         Ok(Reply::Range(self.absorbed()))
     }
 
-    /// All members have applied the merge that made this version.
+    /// Applies `Confirm`: records that all members have applied the merge that produced `epoch_version`.
     pub(super) fn confirm(&mut self, epoch_version: u64) -> Reply {
         planted!(ConfirmAnyVersion, let epoch_version = self.shard.epoch.version);
         if epoch_version == self.shard.epoch.version {

@@ -1,12 +1,14 @@
-//! One shard's state machine: its descriptor and the keys in its range.
+//! The key-value state machine of one shard: its descriptor and the keys in its range.
 //!
 //! Invariants:
-//! - a data command changes a key only if the key is in the descriptor's range *at apply* and the range is the one
-//!   that the proposer knew; a membership command only if `conf_ver` is; a split only if both are; a mismatch is a
-//!   deterministic no-op with a reply that says so;
-//! - [`Sums`] are exact: keys and values of the range, counted as entries apply, those of both halves of a split too;
-//! - rows are keyed by the user's key alone, so a split moves nothing. The value has a head, see [`Row`];
-//! - conditions and TTLs are judged when an entry is applied, with what stands in the log and in the rows alone.
+//! - a data command changes a key only if, *at apply time*, the key is in the descriptor's range and the range is still
+//!   the one that the proposer saw. A membership command likewise needs an unchanged `conf_ver`, and a split needs
+//!   both. A mismatch is a deterministic no-op, and the reply reports it;
+//! - [`Sums`] are exact: they cover all keys and values in the range, and are updated as entries are applied, including
+//!   for both halves of a split;
+//! - rows are keyed by the user's key alone, so a split moves no data. Each value is stored after a header, see
+//!   [`Row`];
+//! - conditions and TTLs are evaluated when an entry is applied, using only the log and the stored rows.
 
 mod boundary;
 mod buckets;

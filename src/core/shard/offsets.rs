@@ -1,25 +1,26 @@
-//! The types by which a shard relates its time to wall clocks. [`super::clock`] has the rules.
+//! The types that relate the shard time to wall clocks. [`super::clock`] explains how they are used.
 
 use serde::{Deserialize, Serialize};
 
 use crate::planted;
 
-/// The leader logs the offsets again when one has moved by more than so many milliseconds. The logged offsets may thus
-/// be wrong by that much, and whoever converts a time by them errs on the late side by the same amount.
+/// The drift in milliseconds above which the leader logs new wall-clock offsets. The logged offsets can be off by this
+/// much, so time conversions add the same margin, in the direction that makes keys expire later.
 pub(super) const SLACK_MILLIS: i64 = 1000;
 
-/// Two order statistics of the wall clocks of a shard's voters, in Unix milliseconds. If a majority of the clocks is
-/// right, the true time lies between them.
+/// Lower and upper bounds for the current Unix time in milliseconds, from the wall clocks of a shard's voters. If a
+/// majority of the clocks is correct, the true time lies between the bounds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WallTime {
-    /// The highest time that a majority has reached.
+    /// The highest time that a majority of the voters' clocks has reached.
     pub earliest: u64,
-    /// The lowest time that a majority has not passed.
+    /// The lowest time that a majority of the voters' clocks has not passed.
     pub latest: u64,
 }
 
 impl WallTime {
-    /// The bounds by these `clocks` of some of `voters` nodes; `None` if they are no majority.
+    /// Computes the bounds from the known `clocks` of a shard with `voters` voters. Returns `None` if the clocks are
+    /// not a majority.
     pub fn of_majority(clocks: &mut [u64], voters: usize) -> Option<WallTime> {
         let majority = voters / 2 + 1;
         let surplus = clocks.len().checked_sub(majority)?;
@@ -28,24 +29,25 @@ impl WallTime {
         Some(WallTime { earliest: clocks[surplus], latest: clocks[majority - 1] })
     }
 
-    /// Whether the clocks agree so well that further ones would hardly change the bounds.
+    /// Returns whether the clocks agree closely enough that more readings would barely change the bounds.
     pub(crate) fn is_precise(self) -> bool {
         offset(self.latest, self.earliest) <= SLACK_MILLIS
     }
 }
 
-/// The state that [`super::Command::SetClock`] maintains. Offsets are milliseconds from the shard's time to Unix time.
+/// The replicated clock state that [`super::Command::SetClock`] maintains. Each offset is Unix time minus shard time,
+/// in milliseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ClockState {
-    /// The part of the shard's time in which it could not take writes.
+    /// The total shard time in milliseconds during which the shard could not accept writes.
     pub outage_millis: u64,
-    /// The highest offset of [`WallTime::earliest`] so far. It never falls, so that clocks which fall behind and are
-    /// corrected during a stop do not look like downtime.
+    /// The highest offset of [`WallTime::earliest`] so far. It never decreases, so that clocks that fall behind and are
+    /// corrected during a shutdown are not mistaken for downtime.
     pub low: Option<i64>,
-    /// The last offset of [`WallTime::latest`]; `None` if the leader has not heard a majority of the clocks.
+    /// The last offset of [`WallTime::latest`], or `None` if the leader had no readings from a majority of the clocks.
     pub high: Option<i64>,
-    /// The last offset on which the clocks agreed. While they do not, it moves only as far as their bounds demand, since
-    /// either bound may be the one wrong clock.
+    /// The last offset on which the voters' clocks agreed. While they disagree, it is only clamped to their bounds,
+    /// since either bound may come from the one wrong clock.
     pub agreed: Option<i64>,
 }
 

@@ -1,4 +1,4 @@
-//! Reads of several keys, and the rules for where a page ends. All rows come through [`super::guard`].
+//! Multi-key reads, and the rules for where a page ends. All rows are read through [`super::guard`].
 
 use bytes::Bytes;
 
@@ -16,46 +16,48 @@ use crate::{
     wire::{Answer, Found, LockOwner, RangeAnswer, ScanDetail, Seen, Span, TimedValue},
 };
 
-/// Rows among which a page that begins at an expired key looks for others, so that one entry removes many.
+/// The maximum number of rows searched for further expired keys when a page starts at an expired key, so that one log
+/// entry can remove many.
 const EXPIRED_ROWS_MAX: Threshold<usize> = threshold!("expired-rows", 1024);
 
 /// A page of rows.
 pub(crate) struct Page<T = Bytes> {
-    /// In the order of the scan.
+    /// The keys and values, in scan order.
     pub rows: Vec<(Bytes, T)>,
-    /// The position of the next page; `None` at the end of the range.
+    /// The position at which the next page starts, or `None` at the end of the range.
     pub next: Option<Bytes>,
-    /// The end of the shard's keys; empty if no other shard follows.
+    /// The end key of the shard. Empty for the last shard.
     pub end: Bytes,
 }
 
-/// The way in which a lock has ended a page.
+/// How a locked key ended a page of a scan.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum MetLock {
     /// The page ends before the locked key.
     Behind,
-    /// The page has only the locked key, with the value from before the lock.
+    /// The page contains only the locked key, with its value from before the lock was taken.
     Passed,
 }
 
-/// The key of a read, and the transaction that it has to wait for.
+/// A locked key that blocks a read, and the transaction that holds the lock.
 pub(crate) struct Blocked(pub Bytes, pub LockOwner);
 
-/// The reason why a view cannot answer a read.
+/// The reason why a read cannot be served from a view.
 pub(crate) enum Unread {
     /// The shard does not own the key.
     NotOwned,
-    /// The values of these keys have expired at these times of the shard, and are not removed yet. Without keys, the
-    /// log only lacks a recent time.
+    /// These keys have expired, at the given shard times, but their removal is not applied yet. An empty list means
+    /// that the log only needs a recent timestamp.
     Expired(Vec<(Bytes, u64)>),
-    /// The read asks for the rest of a TTL, and this follower lacks its leader's time.
+    /// The read requests a remaining TTL, but this follower does not know the leader's shard time.
     NoTime,
     /// The key is locked, and the read must wait until the lock owner releases it.
     Locked(Box<Blocked>),
 }
 
-/// The first of these keys, each with whether its value is needed. `newest` is the replica's machine, which may be
-/// ahead of the view. A value that expires before `overdue` is in doubt.
+/// Reads a prefix of `keys` for a transaction, without taking locks. The flag of each key says whether its value is
+/// needed. `newest` is the replica's current state machine, which may be ahead of the view. A value that expires before
+/// `overdue` is marked as in doubt.
 pub(crate) fn look(
     shard: &ShardView,
     keys: &[(Bytes, bool)],
@@ -75,9 +77,9 @@ pub(crate) fn look(
     Ok(if seen.is_empty() { Err(Unread::NotOwned) } else { Ok(seen) })
 }
 
-/// About `bytes_max` bytes of the shard's rows from `from` on. `on_expiry` gets the place in the page and the expiry of
-/// each row that has one. A locked key has its old value: an export must work while the shard of a primary lock is
-/// lost.
+/// Reads a page of about `bytes_max` bytes for an export, starting at `from`. `on_expiry` is called with the page index
+/// and expiry of each row that has a TTL. A locked key is exported with its old value, because an export must work even
+/// if the shard with the primary lock is lost.
 pub(crate) fn export(
     shard: &ShardView,
     from: &[u8],
@@ -96,10 +98,11 @@ pub(crate) fn export(
     Ok(scanned.map(|(next, end)| Page { rows, next, end }))
 }
 
-/// The first rows of `range` in `order`, within the `limits` of rows and bytes, and none beyond the shard's own end. The
-/// page ends before a key that is locked or expired, and waits only if the range [begins with](Order::begins_with) that
-/// key. If that key was locked during the scan, the page has only that key. `time` is that of the shard, for
-/// [`ScanDetail::Timed`].
+/// Reads the first page of `range` in `order`, within the row and byte `limits` and within this shard.
+///
+/// The page ends before a locked or expired key, and the read has to wait only if the range [begins
+/// with](Order::begins_with) that key. If that key was locked after the scan started, the page contains only that key.
+/// `time` is the shard time, which [`ScanDetail::Timed`] needs.
 pub(crate) fn scan(
     shard: &ShardView,
     range: &KeyRange,
@@ -143,8 +146,8 @@ pub(crate) fn scan(
     }))
 }
 
-/// As [`scan`], with versions and the TTLs at this `time`, and with the revision of the view.
-/// A page of no rows reaches to the end of the shard.
+/// Reads a page for a watch's initial list: like [`scan`], but with versions, the remaining TTLs at `time`, and the
+/// view's revision. With a row limit of zero, the empty page extends to the end of the shard.
 pub(crate) fn list(
     shard: &ShardView,
     range: &KeyRange,
@@ -170,8 +173,8 @@ pub(crate) fn list(
     Ok(page.map(|(page, _)| listed(page.rows, page.next)))
 }
 
-/// Whether the keys of `span` have the values of its revision in this view, and no transaction may have committed
-/// others. `has_no_changes` says whether the replica's history proves the first.
+/// Returns whether the keys of `span` are unchanged since the span's revision, and no transaction may have committed
+/// new values for them. `has_no_changes` reports whether the replica's change history proves the former.
 pub(crate) fn check(
     shard: &ShardView,
     span: &Span,
@@ -182,7 +185,7 @@ pub(crate) fn check(
         probe!(Reads, "a split divides a part of a scan before its check");
         return Ok(Ok(false));
     }
-    // A part has no locked key, and each new lock raises the revision.
+    // The scanned part contained no locked key, and every new lock raises the revision.
     if machine.revision == span.revision {
         return Ok(Ok(true));
     }
@@ -190,7 +193,7 @@ pub(crate) fn check(
         return Ok(Ok(false));
     }
     planted!(CheckIgnoresLocks, return Ok(Ok(true)));
-    // The range was one page, and has got no rows since then but those of locks.
+    // No limit is needed: the range fit into one page, and only lock rows have been added to it since.
     let Ok((locked, _)) = shard.locked_keys(&span.range, usize::MAX)? else { return Ok(Err(Unread::NotOwned)) };
     probe!(Reads, !locked.is_empty(), "the check of a scan finds a new lock");
     Ok(Ok(locked.is_empty()))
@@ -198,6 +201,8 @@ pub(crate) fn check(
 
 type PageAndLock<T> = (Page<T>, Option<MetLock>);
 
+/// Reads one page for a linearizable scan, and reports whether a lock ended it. `shown` converts each value into its
+/// form in the page.
 fn current_page<T>(
     shard: &ShardView,
     range: &KeyRange,
@@ -241,8 +246,8 @@ fn current_page<T>(
     Ok(match obstacle {
         Some((key, Current::Locked(owner))) => Err(Unread::Locked(Box::new(Blocked(key, owner)))),
         Some(_) => Err(expired_keys(shard, range, order, bytes_max, since, detail)?),
-        // The value under a later lock is older than the view. A page without a `next` would pass for one moment,
-        // although it lacks the keys that were removed after that transaction.
+        // If the page read past a newer lock, its value is older than the view. Without `next`, the page would look
+        // atomic, although it lacks keys that were removed after that transaction.
         None => {
             let next = next.or_else(|| passed.map(|key| behind_only_row(key, range, order)));
             Ok((Page { rows, next, end }, lock))
@@ -250,7 +255,7 @@ fn current_page<T>(
     })
 }
 
-/// The expired keys among the first rows of `range`.
+/// Collects the expired keys among the first rows of `range`.
 fn expired_keys(
     shard: &ShardView,
     range: &KeyRange,
@@ -270,8 +275,8 @@ fn expired_keys(
     Ok(scanned.map_or(Unread::NotOwned, |_| Unread::Expired(keys)))
 }
 
-/// A short position behind `key`, with which a range begins that has no other row. Nothing of the range may be left
-/// there, and then a router passes it on to no client.
+/// Returns a short resume position after `key`, which is the first and only row of the range. The rest of the range may
+/// be empty at that position, in which case the router does not return it to the client.
 fn behind_only_row(key: Bytes, KeyRange { start, end }: &KeyRange, order: Order) -> Bytes {
     match start.iter().position(|byte| *byte < u8::MAX) {
         _ if order == Order::Descending => key,

@@ -1,6 +1,8 @@
-//! The last removals of keys in a shard. A missing key has no version, so only these show that it came and went.
+//! Tracks the keys that were recently removed from a shard. A missing key has no version, so this is the only way to
+//! detect that a key was created and removed again between two reads.
 //!
-//! They are in memory alone, and differ between replicas. So they shape answers, and never a change.
+//! The record exists only in memory and differs between replicas. It may therefore affect responses, but never
+//! replicated state.
 
 use std::collections::VecDeque;
 
@@ -8,19 +10,20 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::threshold::{Threshold, threshold};
 
-/// Removals that are remembered.
+/// The maximum number of removals that a replica tracks.
 const REMOVALS_MAX: Threshold<usize> = threshold!("remembered-removals", 256);
 
-/// These removals.
+/// The most recent key removals in a shard, with their revisions.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Removals {
-    /// The hash of each key and the revision of its removal. The keys of a deleted range come when they are swept.
+    /// The hash of each removed key and the revision of its removal. Keys under a range tombstone are added when they
+    /// are swept.
     last: VecDeque<(u64, u64)>,
-    /// No other removal has a later revision.
+    /// An upper bound for the revisions of all removals that are not tracked.
     floor: u64,
 }
 
-/// Machines with the same replicated state are equal.
+/// Always equal, so that comparing two state machines considers only their replicated state.
 impl PartialEq for Removals {
     fn eq(&self, _: &Removals) -> bool {
         true
@@ -30,7 +33,7 @@ impl PartialEq for Removals {
 impl Eq for Removals {}
 
 impl Removals {
-    /// Nothing is known of the time up to `revision`.
+    /// Creates an empty record, in which removals up to `revision` are unknown.
     pub fn since(revision: u64) -> Removals {
         Removals { last: VecDeque::new(), floor: revision }
     }
@@ -44,13 +47,13 @@ impl Removals {
         self.last.push_back((xxh3_64(key), revision));
     }
 
-    /// Without the removals after `revision`.
+    /// Drops the removals after `revision`, for a rollback.
     pub fn up_to(mut self, revision: u64) -> Removals {
         self.last.retain(|(_, removed)| *removed <= revision);
         Removals { floor: self.floor.min(revision), ..self }
     }
 
-    /// `key` was not removed after this revision.
+    /// Returns an upper bound for the revision at which `key` was last removed.
     pub fn latest(&self, key: &[u8]) -> u64 {
         let hash = xxh3_64(key);
         self.last.iter().rev().find(|(removed, _)| *removed == hash).map_or(self.floor, |(_, revision)| *revision)

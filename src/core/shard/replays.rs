@@ -1,7 +1,8 @@
-//! The results of a shard's recent transactions with an id, which their retries get. They are written with the memory
-//! of that id, and travel with the client sessions. Without them a retry still learns its branch, so they may go early.
+//! Stores the results of recent transactions that have a write id, so that retries get the same results. Results are
+//! written together with the id, and are transferred with the client sessions. They may be evicted early, since a retry
+//! without them still learns which branch ran.
 //!
-//! Invariant: they take at most [`BYTES_MAX`].
+//! Invariant: a shard's stored results take at most [`BYTES_MAX`] bytes.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -16,18 +17,20 @@ use crate::{
     wire::{Replay, WriteId, decode, encode},
 };
 
-/// Results are replayed for so many milliseconds of the shard's service time. A key remembers an id for no less, so
-/// results that are found are never those of an earlier use of that id.
+/// How long results are retained, in milliseconds of service time. A key retains a write id at least as long, so stored
+/// results never belong to an earlier use of the same id.
 const MILLIS: u64 = 10 * 60_000;
-/// A transaction looks for expired results at most once in so many milliseconds.
+/// The minimum interval in milliseconds at which transactions trigger a search for expired results.
 const PRUNE_MILLIS: u64 = 60_000;
-/// The budget of a shard. With the sessions it fits into any frame, beside the rows of a merged shard.
+/// The maximum bytes of stored results in a shard. Together with the sessions and the rows of a merged shard, they fit
+/// into any network frame.
 const BYTES_MAX: Threshold<u64> = threshold!("replay-bytes", 512 << 10);
 
-/// Shard and [`Name`] follow this in [`Table::Meta`].
+/// The key prefix of stored results in [`Table::Meta`], followed by the shard id and the [`Name`].
 const PREFIX: &[u8] = b"replay/";
 
-/// The hash of a write's id, and then its user. Two users may send the same request under the same name.
+/// Identifies a stored result: the hash of the write's id, followed by its user. The user is included because two users
+/// may send the same request with the same id.
 type Name = [u8; 24];
 
 fn name(hash: [u8; 16], user: u64) -> Name {
@@ -45,7 +48,7 @@ fn key(shard: ShardId, name: &Name) -> Vec<u8> {
     [PREFIX, &shard.0.to_be_bytes(), name].concat()
 }
 
-/// The first key from `first` on, and one behind that of `last`.
+/// Returns the inclusive start key and exclusive end key of a shard's results from `first` to `last`.
 fn bounds(shard: ShardId, first: &Name, last: &Name) -> [Vec<u8>; 2] {
     [key(shard, first), [&key(shard, last)[..], &[0]].concat()]
 }
@@ -53,13 +56,13 @@ fn bounds(shard: ShardId, first: &Name, last: &Name) -> [Vec<u8>; 2] {
 /// The results of one transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Entry {
-    /// The shard's service time at its commit.
+    /// The shard's service time when the transaction committed.
     time: u64,
     replay: Replay,
 }
 
 impl Entry {
-    /// With its name and its time.
+    /// Returns the approximate size in bytes, including the entry's key and time.
     fn bytes(&self) -> u64 {
         self.replay.bytes() as u64 + 40
     }
@@ -73,7 +76,7 @@ impl Entry {
     }
 }
 
-/// All results of a shard as one value, for pruning, splits, merges and snapshots.
+/// All stored transaction results of a shard in one in-memory table, for pruning, splits, merges and raft snapshots.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ReplayTable(BTreeMap<Name, Entry>);
 
@@ -93,11 +96,12 @@ impl ReplayTable {
     }
 }
 
-/// The summary of a shard's results, in the row of its machine. All is zero until there were some.
+/// A summary of a shard's stored transaction results, kept in the state machine's row. All fields are zero until a
+/// result is stored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Replays {
     bytes: u64,
-    /// The sum of the entries' hashes. It makes them part of the state that replicas compare.
+    /// The sum of the entries' hashes, which makes the entries part of the state that replicas compare.
     hash: u64,
     /// The shard's service time at the last pruning.
     pruned_at: u64,
@@ -108,13 +112,15 @@ impl Replays {
         *self != Replays::default()
     }
 
-    /// The results of the transaction `id`, which the shard remembers as done.
+    /// Returns the stored results of transaction `id`, which the shard has recorded as executed. `None` if they are not
+    /// retained.
     pub fn find(&self, shard: ShardId, id: WriteId, time: u64, batch: &Batch) -> Result<Option<Replay>, EngineError> {
         if self.bytes == 0 {
             return Ok(None);
         }
         let mut found = ReplayTable::read(shard, &name(id.bytes(), 0), &name(id.bytes(), u64::MAX), batch)?.0;
-        // The row of a key has told whose `Idempotency-Key` it is, so only a session looks further.
+        // For an `Idempotency-Key`, the key's row has already identified the user. Only a session also tries the
+        // anonymous user.
         let anonymous = id.sequence().map(|sequence| sequence.anonymous().user);
         let own = [user_of(id)].into_iter().chain(anonymous).find_map(|user| found.remove(&name(id.bytes(), user)));
         // An anonymous caller shares the sessions of every user.
@@ -122,7 +128,7 @@ impl Replays {
         Ok(entry.filter(|entry| !entry.is_expired(time)).map(|entry| entry.replay))
     }
 
-    /// Drops the results of the write with this `hash`, which the write `by` has acknowledged.
+    /// Drops the results of the write with this `hash`, which the session's next write `by` has acknowledged.
     pub fn forget(
         &mut self,
         shard: ShardId,
@@ -133,7 +139,7 @@ impl Replays {
         if self.bytes == 0 { Ok(()) } else { self.put(shard, &name(hash, user_of(by)), None, batch) }
     }
 
-    /// Keeps the results of `id`.
+    /// Stores the results of transaction `id`, and prunes the table if needed.
     pub fn record(
         &mut self,
         shard: ShardId,
@@ -149,7 +155,7 @@ impl Replays {
         Ok(())
     }
 
-    /// Takes over the results of a merged shard, whose clock showed `from` when this one's shows `time`.
+    /// Merges in the results of an absorbed shard, whose service time `from` corresponds to `time` in this shard.
     pub fn absorb(
         &mut self,
         shard: ShardId,
@@ -164,7 +170,8 @@ impl Replays {
         let own = self.load(shard, batch)?;
         for (name, entry) in table.0.into_iter().filter(|(_, entry)| !entry.is_expired(from)) {
             let entry = Entry { time: entry.time.saturating_add(time).saturating_sub(from), ..entry };
-            // Both halves of a split have a copy, and the id may have been used again in one of them.
+            // Keep the newer entry: a split copies results to both halves, and one of them may have reused the id
+            // since.
             if own.0.get(&name).is_none_or(|own| own.time < entry.time) {
                 self.put(shard, &name, Some(entry), batch)?;
             }
@@ -172,13 +179,13 @@ impl Replays {
         self.prune(shard, time, batch)
     }
 
-    /// Whether this is the summary of `table`.
+    /// Returns whether the size and checksum in this summary match `table`.
     pub fn describes(&self, table: &ReplayTable) -> bool {
         let hash = table.0.iter().map(|(name, entry)| entry.hash(name)).fold(0, u64::wrapping_add);
         hash == self.hash && table.0.values().map(Entry::bytes).sum::<u64>() == self.bytes
     }
 
-    /// Reads all entries.
+    /// Reads all of the shard's stored results, and verifies them against this summary.
     pub fn load(&self, shard: ShardId, batch: &Batch) -> Result<ReplayTable, EngineError> {
         let mut table = ReplayTable::default();
         if self.is_used() {
@@ -188,7 +195,7 @@ impl Replays {
         Ok(table)
     }
 
-    /// Makes `table` the rows of a replica that begins with this summary.
+    /// Stores `table` as the result rows of a replica that starts from this summary.
     pub fn install(&self, shard: ShardId, table: ReplayTable, batch: &mut Batch) -> Result<(), EngineError> {
         self.check(shard, &table)?;
         probe!(Retries, !table.is_empty(), "a split or a snapshot carries the results of transactions");
@@ -206,12 +213,14 @@ impl Replays {
         Err(EngineError::Damaged(format!("the results of transactions in {shard} are not those that it has counted")))
     }
 
-    /// Leaves a quarter of the budget free, which spreads the cost of this over many transactions.
+    /// Drops expired results. If the table is over budget, also evicts down to three quarters of it, which amortizes
+    /// pruning over many transactions.
     fn prune(&mut self, shard: ShardId, time: u64, batch: &mut Batch) -> Result<(), EngineError> {
         let bytes_kept = if self.bytes > BYTES_MAX.get() { BYTES_MAX.get() / 4 * 3 } else { self.bytes };
         probe!(Retries, bytes_kept < self.bytes, "a shard drops results to stay within its budget");
         let mut entries = Vec::from_iter(self.load(shard, batch)?.0);
-        // Long results go sooner than short ones, so that a few of them displace no counter or fencing token.
+        // Evict by size times age, so that a few long results do not displace short ones, such as counters or fencing
+        // tokens.
         let cost = |entry: &Entry| entry.bytes().saturating_mul(time.saturating_sub(entry.time) + 1);
         entries.sort_by_key(|(_, entry)| Reverse((entry.is_expired(time), cost(entry))));
         for (name, entry) in entries {
@@ -239,7 +248,7 @@ impl Replays {
     }
 }
 
-/// Removes the results of a replica. It decodes nothing, since a damaged replica is removed too.
+/// Deletes all stored results of a replica. The rows are not decoded, so that this also works for a corrupt replica.
 pub(super) fn erase(shard: ShardId, batch: &mut Batch) -> Result<(), EngineError> {
     let [start, end] = bounds(shard, &[0; 24], &[u8::MAX; 24]);
     let rows: Vec<_> = batch.scan(Table::Meta, &start, &end)?.collect::<Result<_, _>>()?;
@@ -249,7 +258,7 @@ pub(super) fn erase(shard: ShardId, batch: &mut Batch) -> Result<(), EngineError
     Ok(())
 }
 
-/// The shard of each row of results.
+/// Returns the shard id of each stored result, with duplicates.
 pub(super) fn shards(batch: &Batch) -> Result<Vec<ShardId>, EngineError> {
     let [_, end] = bounds(ShardId(u64::MAX), &[0; 24], &[u8::MAX; 24]);
     let shard = |key: &[u8]| key[PREFIX.len()..].first_chunk().map_or(0, |id| u64::from_be_bytes(*id));

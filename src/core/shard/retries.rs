@@ -1,6 +1,7 @@
-//! Connects a machine with its two memories of retried writes: a key remembers each `Idempotency-Key`
-//! ([`super::buckets`]), and the shard remembers the last write of each client session ([`super::sessions`]).
-//! The results of their transactions ([`super::replays`]) go wherever the sessions go.
+//! Connects the state machine to its two mechanisms for deduplicating retried writes: each key stores its recent
+//! `Idempotency-Key`s ([`super::buckets`]), and the shard stores the last write of each client session
+//! ([`super::sessions`]). Stored transaction results ([`super::replays`]) are always transferred together with the
+//! sessions.
 
 use std::collections::BTreeSet;
 
@@ -14,8 +15,8 @@ use crate::{
 };
 
 impl KvMachine {
-    /// The id and the result of an earlier try of `id`, or a refusal; `None` if the write is to be executed. `writes` are
-    /// those in the row of its `key`.
+    /// Looks up an earlier attempt of the write `id`. Returns that attempt's id and result, `None` if the write should
+    /// be executed, or a rejection. `writes` are the write ids in the row of `key`.
     pub(super) fn earlier_try(
         &mut self,
         key: &[u8],
@@ -29,14 +30,15 @@ impl KvMachine {
         Ok(found.map(|found| found.map(|judged| (id, judged))).map_err(Reply::StaleNumber))
     }
 
-    /// The results of the transaction whose `id` [`Self::earlier_try`] has found.
+    /// Returns the stored results of a transaction whose `id` was found by [`Self::earlier_try`].
     pub(super) fn earlier_results(&self, id: WriteId, batch: &Batch) -> Result<Option<Replay>, EngineError> {
         let replay = self.replays.find(self.shard.id, id, self.service_time(), batch)?;
         probe!(Retries, replay.is_some(), "the retry of a transaction gets its results");
         Ok(replay)
     }
 
-    /// Remembers the result of an executed write in its session, if it has one, and the results of a transaction.
+    /// Records an executed write in its client session, if it has one, and stores `replay` for retries of a
+    /// transaction.
     pub(super) fn record_try(
         &mut self,
         id: WriteId,
@@ -55,37 +57,39 @@ impl KvMachine {
         replay.map_or(Ok(()), |replay| self.replays.record(shard, id, replay, self.service_time(), batch))
     }
 
-    /// Whether a client session has ever written to these keys, or a transaction has left its results.
+    /// Returns whether a client session has ever written to this shard, or a transaction has stored its results in it.
     pub(crate) fn has_sessions(&self) -> bool {
         self.sessions.is_used() || self.replays.is_used()
     }
 
-    /// This machine with its sessions and results inside, to be sent in a snapshot or a merge.
+    /// Returns this machine with its sessions and transaction results embedded, for transfer in a raft snapshot or a
+    /// merge.
     pub(crate) fn pack_sessions(self, view: &View) -> Result<KvMachine, EngineError> {
         let (shard, batch) = (self.shard.id, &Batch::new(view.clone()));
         let (packed_sessions, packed_replays) = (self.sessions.load(shard, batch)?, self.replays.load(shard, batch)?);
         Ok(KvMachine { packed_sessions, packed_replays, ..self })
     }
 
-    /// Moves the sessions and results that came with a snapshot or a split into their rows.
+    /// Moves the sessions and transaction results that arrived with a raft snapshot or a split into their own rows.
     pub(crate) fn unpack_sessions(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
         self.sessions.install(self.shard.id, std::mem::take(&mut self.packed_sessions), batch)?;
         self.replays.install(self.shard.id, std::mem::take(&mut self.packed_replays), batch)
     }
 
-    /// This machine, going on after a recovery with keys of `source`, whose sessions all expire.
+    /// Returns this recovered machine with all sessions of `source` expired, so that their sequence numbers stay
+    /// rejected.
     pub(crate) fn after_sessions_of(self, source: &KvMachine) -> KvMachine {
         KvMachine { sessions: source.sessions.all_expired(), ..self }
     }
 }
 
-/// Removes the sessions and results of a replica.
+/// Deletes a replica's client sessions and stored transaction results.
 pub(crate) fn erase_sessions(shard: ShardId, batch: &mut Batch) -> Result<(), EngineError> {
     sessions::erase(shard, batch)?;
     replays::erase(shard, batch)
 }
 
-/// The shards that have rows of sessions or results.
+/// Returns the shards that have stored client sessions or transaction results.
 pub(crate) fn shards_with_sessions(view: &View) -> Result<BTreeSet<ShardId>, EngineError> {
     Ok(sessions::shards(view)?.into_iter().chain(replays::shards(&Batch::new(view.clone()))?).collect())
 }

@@ -1,5 +1,5 @@
-//! The row of a key: a head, then the value. The first byte of the head says which fields follow. A later build can add
-//! kinds of heads. It still reads the rows of this build.
+//! The stored form of a key's row: a header, followed by the value. The header's first byte specifies which fields
+//! follow, so a later build can add header kinds and still read existing rows.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -11,55 +11,56 @@ use crate::{
     wire::{CodecError, Found, LockOwner, Settlements, Value, encoded_bytes},
 };
 
-/// The version follows.
+/// The header kind that contains only the version.
 const PLAIN: u8 = 0;
-/// Version and expiry follow.
+/// The header kind that contains the version and the expiry.
 const EXPIRES: u8 = 1;
-/// Version and expiry follow if there is a value, and then the writes with ids.
+/// The header kind that contains the version and expiry, if there is a value, and then the recent write ids.
 const HAS_WRITES: u8 = 2;
-/// As [`HAS_WRITES`], and then the lock and the named end.
+/// The header kind that contains the fields of [`HAS_WRITES`], and then the lock and the absolute TTL deadline.
 const HAS_MORE: u8 = 3;
-/// Bytes of the longest head without writes.
+/// The maximum size in bytes of a [`PLAIN`] or [`EXPIRES`] header: the kind and two varints.
 const HEAD_BYTES_MAX: usize = 1 + 10 + 10;
 
-/// The row of a key.
+/// Everything that is stored under one key: its value, its recent write ids and its lock.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Row {
-    /// `None` where the key is missing: then the row is there for its writes or its lock alone.
+    /// The value and its metadata. `None` if the key does not exist, and the row only holds write ids or a lock.
     pub content: Option<Content>,
-    /// The last writes with ids.
+    /// The ids and results of recent writes, for deduplicating retries.
     pub writes: RecentWrites,
     /// The lock that a transaction has on the key.
     pub lock: Option<Box<RowLock>>,
-    /// The Unix time in milliseconds that a client has named for the end of the TTL. It is ignored if the key has no
-    /// TTL.
+    /// The absolute deadline that a client specified for the TTL, in Unix milliseconds. Ignored if the key has no TTL.
     pub named_end: Option<u64>,
 }
 
 /// The lock of a transaction on a key. No other command changes the row until the lock is released.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RowLock {
-    /// The transaction.
+    /// The transaction that holds the lock.
     pub owner: LockOwner,
-    /// The version of its write, if it may write the key.
+    /// The version reserved for the transaction's write, or `None` if it only reads the key.
     pub reserved: Option<u64>,
-    /// Set in the primary lock of a committed transaction: the effects on the keys that the decision has not settled.
+    /// The writes to other keys that were not applied at the commit. Set only in the primary lock of a committed
+    /// transaction.
     pub effects: Option<Settlements>,
 }
 
-/// A value and what is known of it.
+/// A value with its version and expiry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Content {
-    /// The revision of the write that left this value.
+    /// The revision at which this value was written.
     pub version: u64,
-    /// The time of the shard, in milliseconds, after which the key is removed, if it has a TTL.
+    /// The shard time in milliseconds after which the key expires, if it has a TTL.
     pub expiry: Option<u64>,
-    /// The value.
+    /// The bytes that the client stored.
     pub value: Value,
 }
 
 impl Content {
-    /// As a transaction finds it at this time of the shard.
+    /// Converts this content into a read result, with the remaining TTL at shard time `time`. The value is empty unless
+    /// `needs_value` is set.
     pub(crate) fn found(&self, time: u64, needs_value: bool) -> Found {
         let value = if needs_value { self.value.clone() } else { Bytes::new() };
         Found {
@@ -70,27 +71,28 @@ impl Content {
     }
 }
 
-/// The fields of a head: version and expiry, the writes, the lock and the named end.
+/// The fields of a row header: version and expiry, recent writes, lock, and absolute TTL deadline.
 type Head = (Option<(u64, Option<u64>)>, RecentWrites, Option<Box<RowLock>>, Option<u64>);
 
 impl Row {
-    /// The named end, if the key has a TTL.
+    /// Returns the absolute deadline that a client specified for the TTL, in Unix milliseconds, if the key has a TTL.
     pub(crate) fn unix_end(&self) -> Option<u64> {
         self.named_end.filter(|_| self.content.as_ref().is_some_and(|content| content.expiry.is_some()))
     }
 
-    /// The transaction that may write the key, and the version that it has reserved.
+    /// Returns the transaction that has locked the key for writing, and the version that it has reserved.
     pub(crate) fn writer(&self) -> Option<(&LockOwner, u64)> {
         self.lock.as_ref().and_then(|lock| Some((&lock.owner, lock.reserved?)))
     }
 
-    /// The time of the shard after which the row has something to remove, if the shard has no further outage.
+    /// Returns the shard time after which the row's value or its write ids expire, whichever is first, assuming no
+    /// further outage.
     pub fn due(&self, outage_millis: u64) -> Option<u64> {
         let expiry = self.content.as_ref().and_then(|content| content.expiry);
         expiry.into_iter().chain(self.writes.until().map(|until| until.saturating_add(outage_millis))).min()
     }
 
-    /// The bytes of the row; `None` if it has nothing to keep.
+    /// Encodes the row. Returns `None` if it has nothing to store.
     pub fn encode(&self) -> Option<Bytes> {
         if self.lock.is_some() || self.unix_end().is_some() {
             return Some(self.encode_with(HAS_MORE, &(&self.lock, self.unix_end())));
@@ -121,14 +123,15 @@ impl Row {
         bytes.into()
     }
 
-    /// The row with these bytes.
+    /// Decodes a stored row.
     pub fn decode(row: &Bytes) -> Result<Row, EngineError> {
         let (mut decoded, head_bytes) = Row::decode_head(row)?;
         decoded.content.iter_mut().for_each(|content| content.value = value_of(row, head_bytes));
         Ok(decoded)
     }
 
-    /// The row that begins with these bytes, with an empty value, and the length of its head.
+    /// Decodes only the header from the first bytes of a row. Returns the row with an empty value, and the header's
+    /// length.
     #[inline]
     pub(super) fn decode_head(start: &[u8]) -> Result<(Row, usize), EngineError> {
         let ((known, writes, lock, named_end), value) = parts(start)?;
@@ -137,8 +140,8 @@ impl Row {
     }
 }
 
-/// The value after the head of `row`. A slice keeps the whole row in memory, while histories, pages and answers count
-/// only the value. So the value is copied unless the head is negligible beside it.
+/// Returns the value that follows the header in `row`. A slice keeps the whole row in memory, but histories, pages and
+/// responses account only for the value. The value is therefore copied, unless the header's size is negligible.
 #[inline]
 pub(super) fn value_of(row: &Bytes, head_bytes: usize) -> Bytes {
     let value = &row[head_bytes..];
@@ -153,7 +156,7 @@ fn put(place: &mut [u8], number: u64) -> usize {
     postcard::to_slice(&number, place).expect("the head has space for any number").len()
 }
 
-/// Bytes of the value in a row; none if the row is damaged.
+/// Returns the length of the value in an encoded row, or zero if the row is corrupt.
 pub(super) fn value_bytes(row: &[u8]) -> usize {
     parts(row).map_or(0, |(_, value)| value.len())
 }

@@ -1,10 +1,10 @@
-//! A split takes two commands.
+//! Applies shard splits, which take two commands.
 //!
-//! Both halves must know their exact size and content from the start, equally on every replica, and a large shard
-//! cannot be counted while an entry is applied. So `PrepareSplit` names the key, and from there on each replica counts
-//! the changes left of it. The leader counts the rows left of the key on a view, and subtracts the changes up to that
-//! view. `Split` carries the result. The left half has that plus the counted changes; the right half has the rest.
-//! Applying a split reads no row.
+//! Both halves must start with their exact size and checksum, identical on every replica, but a large shard cannot be
+//! scanned while an entry is applied. `PrepareSplit` therefore sets the split key, and from then on each replica tracks
+//! the changes left of it. The leader computes the stats of the left half from a view, subtracts the changes tracked up
+//! to that view, and sends the result in `Split`. The left half gets that result plus all tracked changes, and the
+//! right half gets the remainder. Applying a split reads no data row.
 
 use bytes::Bytes;
 
@@ -57,7 +57,7 @@ impl KvMachine {
             time: self.time,
             clock: self.clock,
             fence: self.fence,
-            // A session does not know the key of its last write, so both halves keep all of them.
+            // A session does not record which key it last wrote, so both halves keep all sessions.
             sessions: self.sessions,
             packed_sessions,
             replays: self.replays,
@@ -91,6 +91,7 @@ impl KvMachine {
         Reply::Done
     }
 
+    /// Builds the descriptor of the new right half, which starts at `key`.
     fn right_of(&self, key: &[u8], id: ShardId, replicas: &[ReplicaId]) -> Shard {
         let beside = |(peer, replica): (&Peer, &ReplicaId)| Peer { replica: *replica, ..*peer };
         Shard {

@@ -1,12 +1,14 @@
 //! Applies the commands of transactions.
 //!
 //! Invariants:
-//! - the content of a locked key changes only by the effect that has the lock's reserved version. So a copy of a
-//!   command that evaluates no program, however late, writes nothing twice;
-//! - a transaction commits only while it has its primary lock, and an aborted transaction gets no new primary lock. So
-//!   one log decides;
-//! - a command reads [`ROW_BYTES_MAX`] of rows, and one row more. So do the commands of an entry before its last one;
-//! - a key that the store keeps for long is copied, since that of a command is a slice of its entry.
+//! - a locked key's content changes only through the effect that carries the lock's reserved version. A duplicate of a
+//!   command that evaluates no program therefore never writes twice, however late it arrives;
+//! - a transaction commits only while it holds its primary lock, and an aborted transaction cannot take it again. A
+//!   single raft log therefore decides the outcome;
+//! - a command reads at most [`ROW_BYTES_MAX`] bytes of rows, plus one row. The same limit applies to all commands of
+//!   an entry together, except for the last one;
+//! - a key that the store retains is copied, because a command's key is a slice that keeps the whole log entry in
+//!   memory.
 
 use bytes::Bytes;
 use serde::Serialize;
@@ -29,13 +31,13 @@ use crate::{
     },
 };
 
-/// Bytes of rows after which a request takes no further key.
+/// The limit on the bytes of rows that one request reads. Once it is reached, the request processes no further key.
 pub(super) const ROW_BYTES_MAX: Threshold<u64> = threshold!("command-row-bytes", 1 << 20);
 
-/// One for each key of a command. Most commands have few.
+/// A list with one item for each key of a command, stored inline because most commands have few keys.
 type Few<T> = SmallVec<T, 2>;
 
-/// A row that a command has read.
+/// A decoded row that a command has read, with its key and stats.
 struct Open<'k> {
     key: &'k Bytes,
     row: Row,
@@ -47,20 +49,23 @@ impl Open<'_> {
         self.row.lock.as_ref().is_some_and(|lock| lock.owner.id == id)
     }
 
+    /// Returns a `Locked` reply if any transaction holds a lock on this row.
     fn locked(&self) -> Option<Reply> {
         self.row.lock.as_ref().map(|lock| Reply::Locked(Bytes::copy_from_slice(self.key), lock.owner.clone()))
     }
 }
 
-/// One command, while it is applied.
+/// The context for applying one transaction command.
 struct Applying<'a> {
     machine: &'a mut KvMachine,
     batch: &'a mut Batch,
-    /// Bytes of the whole rows that it has read.
+    /// The total bytes of the rows that the command has read with their values.
     bytes: u64,
-    /// Bytes of the steps that follow the present one in a [`TxnOp::RunSteps`].
+    /// The encoded size in bytes of the remaining steps of a [`TxnOp::RunSteps`].
     later_bytes: usize,
+    /// The keys whose locks the command has released.
     released: Vec<Bytes>,
+    /// The written keys whose rows contain something that expires, each with the expiry in shard time.
     dues: Vec<(Bytes, u64)>,
 }
 
@@ -103,12 +108,12 @@ impl KvMachine {
 }
 
 impl Applying<'_> {
-    /// Whether the command may go on with this key.
+    /// Returns whether the command may process `key`: the key is in this shard, and the read budget is not used up.
     fn may_take(&self, key: &[u8]) -> bool {
         self.bytes < ROW_BYTES_MAX.get() && self.machine.shard.range.contains(key)
     }
 
-    /// Without `is_whole` the value may be left out, and must not be written back.
+    /// Reads the row of `key`. Unless `is_whole` is set, the value may be omitted, so the row must not be written back.
     fn open<'k>(&mut self, key: &'k Bytes, is_whole: bool) -> Result<Open<'k>, EngineError> {
         let (row, sums) = self.machine.old_row(key, is_whole, self.batch)?;
         self.bytes += if is_whole { sums.bytes } else { 0 };
@@ -121,7 +126,8 @@ impl Applying<'_> {
         open.sums = self.machine.replace(open.key.clone(), before, &open.row, cause, self.batch);
     }
 
-    /// A transaction finds no value whose TTL is over, and no later request may find it either.
+    /// Removes the row's value if it has expired. The transaction must not see it, and hiding it is not enough, since a
+    /// later request could still find it.
     fn remove_if_expired(&mut self, open: &mut Open) {
         let expiry = open.row.content.as_ref().and_then(|content| content.expiry);
         if expiry.is_some_and(|expiry| expiry < self.machine.time) {
@@ -135,8 +141,8 @@ impl Applying<'_> {
         open.row.content.as_ref().map(|content| content.found(self.machine.time, needs_value))
     }
 
-    /// Evaluates a program, and writes its keys except those in `locked`, which the transaction has locked and read
-    /// before.
+    /// Evaluates a program and applies its writes, except to the keys in `locked`, which the transaction has already
+    /// locked and read.
     fn run(
         &mut self,
         program: &Program,
@@ -150,7 +156,8 @@ impl Applying<'_> {
         }
         let (before, after) =
             locked.split_at(locked.partition_point(|(locked, _)| keys.first().is_some_and(|(own, _)| locked < *own)));
-        // A key remembers the plain id, since another try may come through a node that knows an older version.
+        // Store the id without its `keeps_results` flag, since a retry may come through a node with an older cluster
+        // version.
         let keeps_results = id.is_some_and(WriteId::keeps_results);
         let id = id.map(|id| id.keeping_results(false)).zip(Program::place_of_id(&keys).map(|place| keys[place].0));
         let mut rows = Few::with_capacity(keys.len());
@@ -217,7 +224,7 @@ impl Applying<'_> {
         }))
     }
 
-    /// Each step has a revision of its own, so a watch hears of them all.
+    /// Runs each step of a program as a separate write. Each step gets its own revision, so that watches see every one.
     fn run_steps(&mut self, program: Program, value_bytes_max: u64) -> Result<Result<TxnAnswer, Reply>, EngineError> {
         let Program { conditions, then: steps, .. } = program;
         if !conditions.is_empty() {
@@ -239,8 +246,8 @@ impl Applying<'_> {
         Ok(Ok(TxnAnswer::Ran(Ran { is_then: true, results: Some(results) })))
     }
 
-    /// The effect of [`Self::lock`] for the primary lock and the keys that are not `locked`, and then that of
-    /// [`Self::decide`].
+    /// Applies [`TxnOp::Commit`], which combines [`Self::lock`], for the primary lock and the keys that are not in
+    /// `locked`, with [`Self::decide`].
     fn commit(
         &mut self,
         owner: LockOwner,
@@ -249,7 +256,8 @@ impl Applying<'_> {
         value_bytes_max: u64,
     ) -> Result<Result<TxnAnswer, Reply>, EngineError> {
         let mut primary = self.open(&owner.primary, true)?;
-        // A client's key has this name. The leader must know of its lock before, or a range deletion could pass it.
+        // A client's key collides with the primary lock's key. Fall back to an explicit lock request: the leader must
+        // know of the lock in advance, or a range deletion could cover the locked key.
         if primary.row != Row::default() {
             return Ok(Ok(TxnAnswer::Spans));
         }
@@ -270,7 +278,7 @@ impl Applying<'_> {
         Ok(answer)
     }
 
-    /// Whether a resolver may have aborted the transaction, so that it gets no primary lock.
+    /// Returns whether the transaction must be denied a primary lock, because a resolver may have aborted it.
     fn is_fenced(&self, id: TxnId) -> bool {
         let is_fenced = id.number <= self.machine.fence;
         planted!(IgnoreFence, let is_fenced = false);
@@ -367,12 +375,13 @@ impl Applying<'_> {
 
     fn inquire(&mut self, owner: LockOwner, revision: u64) -> Result<TxnAnswer, EngineError> {
         let remembered = self.machine.commits.outcome(owner.id, revision);
-        // This raises the fence, so that a commit which is still on its way cannot make the answer wrong.
+        // Resolving raises the fence, so that a commit that is still in flight cannot contradict the response.
         let has_primary = matches!(self.resolve(owner)?, TxnAnswer::Committed(_));
         Ok(TxnAnswer::Outcome(if has_primary { Some(true) } else { remembered }))
     }
 
-    /// Settles the first of the keys with which the command ends, and gives their number.
+    /// Releases the locks on `keys` in order, applying their effects. Stops at the end of the shard or of the read
+    /// budget, and returns the number of keys processed.
     fn settle<T: Serialize>(
         &mut self,
         keys: &[(Bytes, T)],
@@ -416,14 +425,14 @@ impl Applying<'_> {
     }
 
     fn release(&mut self, mut open: Open, effect: Option<&Effect>) -> Result<(), EngineError> {
-        // A removal needs a revision that no read has seen.
+        // Raise the revision, because a removal must get one that no read has seen.
         self.machine.revision += u64::from(effect.is_some());
         open.row.lock = None;
         self.released.push(open.key.clone());
         self.write(&mut open, effect.cloned())
     }
 
-    /// Writes the row, with the effect if there is one.
+    /// Writes the row, after applying `effect` to it if there is one.
     fn write(&mut self, open: &mut Open, effect: Option<Effect>) -> Result<(), EngineError> {
         let time = self.machine.time;
         let service_time = self.machine.service_time();

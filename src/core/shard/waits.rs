@@ -1,4 +1,4 @@
-//! Keeps the times in a request true while it waits for a lock, a leader or a retry.
+//! Adjusts the times in a request for how long it has waited for a lock, a leader or a retry.
 
 use std::{sync::Arc, time::Duration};
 
@@ -9,10 +9,11 @@ use crate::{
     wire::{Op, RangeOp},
 };
 
-/// Adjusts `op` after it has waited for this long: a TTL whose end a client has named is shorter now, and the time of a
-/// frozen shard is later. A TTL that was given as a duration begins only with its write.
+/// Adjusts `op` after it has waited for `waited`. A TTL with an absolute deadline gets shorter, and the time of a
+/// frozen shard advances. A TTL that was given as a duration is unchanged, since it starts only when the write is
+/// applied.
 ///
-/// Each place that holds a request back calls this for its own wait.
+/// Every component that delays a request must call this for its own part of the delay.
 #[inline]
 pub fn count_wait(op: &mut Op, waited: Duration) {
     let millis = waited.as_millis() as u64;
@@ -24,7 +25,7 @@ pub fn count_wait(op: &mut Op, waited: Duration) {
         Op::Write(write) => write.ttl.count_wait(millis),
         Op::Txn(op) if op.has_named_end() => Arc::make_mut(op).count_wait(millis),
         Op::Range(op) => {
-            // A shard with the time zero has no TTL. The receiver refuses a machine that does not decode.
+            // A shard time of zero means that there are no TTLs. If decoding fails, the receiver rejects the request.
             if let RangeOp::Absorb { right, .. } = &mut **op
                 && let Ok(mut machine) = KvMachine::decode(&right.machine)
                 && machine.time > 0

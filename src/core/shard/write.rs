@@ -1,4 +1,4 @@
-//! Applies writes of one key, and the expiry of keys.
+//! Applies single-key writes and key expiry.
 
 use bytes::Bytes;
 
@@ -12,7 +12,7 @@ use crate::{
 };
 
 impl KvMachine {
-    /// Changes nothing if the range has changed since the proposal.
+    /// Applies a single-key write. The write is a no-op if the shard's range has changed since the proposal.
     pub(super) fn write(&mut self, write: Write, proposal: Proposal, batch: &mut Batch) -> Result<Reply, EngineError> {
         let needs_value = needs_old_value(&write);
         let Write { key, when, edit, ttl, id, detail } = write;
@@ -75,7 +75,8 @@ impl KvMachine {
         Ok(Reply::Written(written(detail, judged, number, old), row.due(self.outage_millis()), bucket_due))
     }
 
-    /// The content after the change of `old`, and a number for the answer. The error says why `old` does not fit.
+    /// Applies `edit` to `old`, and returns the new content and the edit's numeric result. The error explains why the
+    /// edit cannot be applied to the old value.
     fn change(
         &mut self,
         old: &Option<Content>,
@@ -89,8 +90,8 @@ impl KvMachine {
         Ok((value.map(|value| Content { version: self.revision, expiry, value }), number))
     }
 
-    /// Removes values of these keys whose TTL is over, and writes that are to be forgotten.
-    /// The keys may have been written again since the proposal.
+    /// Removes the expired values and expired write ids of `keys`. Each key is checked again, since it may have been
+    /// rewritten after the proposal.
     pub(super) fn expire(
         &mut self,
         epoch_version: u64,
@@ -108,20 +109,21 @@ impl KvMachine {
             if sums == Sums::default() || !self.shard.range.contains(&key) {
                 continue;
             }
-            // Only a row that forgets write ids is written again with its value.
+            // Read the value only if the row has write ids, since dropping those rewrites the row with its value.
             if !before.writes.is_empty() {
                 before = self.old_row(&key, true, batch)?.0;
             }
             let is_locked = before.lock.is_some();
             planted!(ExpireHeld, let is_locked = false);
-            // The release of the key tells the leader again when it is due.
+            // Skip a locked key. Releasing the lock reports the key's expiry to the leader again.
             if is_locked {
                 probe!(Writes, "the removal of an expired key meets a hold");
                 continue;
             }
             let mut row = before.clone();
             row.writes.forget(self.service_time());
-            // The time counts whole milliseconds, so an equal one may be too early.
+            // Compare strictly: the shard time is in whole milliseconds, so at equality the TTL may not have elapsed
+            // yet.
             let is_over =
                 row.content.as_ref().and_then(|content| content.expiry).is_some_and(|expiry| expiry < self.time);
             planted!(ExpireNewer, let is_over = true);
@@ -135,7 +137,8 @@ impl KvMachine {
                 self.revision += 1;
             }
             left.extend(row.due(self.outage_millis()).map(|due| (key.clone(), due)));
-            // A row that kept its old writes would stay due, and each new leader would propose it again.
+            // Write the row even if only write ids expired. Otherwise every new leader would propose it for expiry
+            // again.
             if row != before {
                 let stored = Stored::with_sums(sums, before.content.as_ref());
                 self.replace(key, stored, &row, Cause::Expiry, batch);
@@ -145,13 +148,13 @@ impl KvMachine {
     }
 }
 
-/// Whether the write or its answer may have the old value in it.
+/// Returns whether the write's new row or its response may depend on the key's old value.
 pub(crate) fn needs_old_value(write: &Write) -> bool {
     let keeps_row = write.id.is_some_and(WriteId::is_kept_in_row) && write.when != When::Always;
     !matches!(write.edit, Edit::Put(_) | Edit::Remove) || write.detail == WriteDetail::OldValue || keeps_row
 }
 
-/// The result of a write, as far as `detail` asks for it.
+/// Builds the result of a write, with only the fields that `detail` requests.
 fn written(detail: WriteDetail, judged: Judged, number: i64, old: Option<Content>) -> Written {
     let judged = Judged { version: judged.version.filter(|_| detail >= WriteDetail::Version), ..judged };
     let old = old.filter(|_| detail == WriteDetail::OldValue).map(|old| old.value);

@@ -1,5 +1,5 @@
-//! The last writes of a key that came with an id. A copy of such a write gets the answer of the first one, and changes
-//! nothing.
+//! Deduplicates writes to one key by their write ids. A retry of a recent write gets the result of the first attempt,
+//! and changes nothing.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,24 +8,25 @@ use crate::{
     wire::{Judged, RecentWrite, WriteId},
 };
 
-/// How long a write is remembered, in milliseconds of the shard's service time (see [`super::clock`]). All times in
-/// this module are of that kind.
+/// How long a write id is retained, in milliseconds of the shard's service time (see [`super::clock`]). All times in
+/// this module are service times.
 const MILLIS: u64 = 10 * 60_000;
-/// Writes that a row remembers at most. It refuses more, since a forgotten one might be done twice.
+/// The maximum number of write ids in a row. Further writes are rejected, since evicting an id could let its write be
+/// applied twice.
 const WRITES_MAX: usize = 256;
 
-/// These writes, the oldest first.
+/// The ids and results of the recent writes to a key, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecentWrites(Vec<Entry>);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Entry {
     write: RecentWrite,
-    /// The time after which it is forgotten.
+    /// The service time after which the entry expires.
     until: u64,
 }
 
-/// What has chosen the [bucket](WriteId::bucket) of a spilled id.
+/// The part of a write id that selects its [bucket](WriteId::bucket): the request hash, or the idempotency key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SpilledBy {
     Hash,
@@ -39,8 +40,9 @@ impl SpilledBy {
 }
 
 impl Entry {
-    /// The kind of buckets that this entry marks as used. For those that names choose, the mark is a copy of the last
-    /// id that has spilled. No other stored id keeps its leave to spill.
+    /// Returns the kind of buckets that this entry marks as in use, if it is a spill marker. For buckets that are
+    /// selected by idempotency key, the marker is a copy of the last spilled id. No other stored id keeps its
+    /// `may_spill` flag.
     fn mark(&self) -> Option<SpilledBy> {
         match self.write {
             RecentWrite::Spill => Some(SpilledBy::Hash),
@@ -51,12 +53,12 @@ impl Entry {
 }
 
 impl RecentWrites {
-    /// Whether there are none.
+    /// Returns whether no write is stored.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The time after which all are forgotten.
+    /// Returns the service time after which all entries have expired, or `None` if there are none.
     pub fn until(&self) -> Option<u64> {
         self.0.last().map(|write| write.until)
     }
@@ -65,15 +67,16 @@ impl RecentWrites {
         self.0.iter_mut().for_each(|write| write.until = moved(write.until));
     }
 
-    /// Forgets those whose time is over.
+    /// Drops the entries that have expired at `time`.
     pub fn forget(&mut self, time: u64) {
         self.0.retain(|write| write.until >= time);
     }
 
-    /// The earlier try of the write `id`, if it is remembered at `time`: its id, which differs if only one of the tries
-    /// has a user, and its result.
+    /// Looks up an earlier attempt of the write `id` that has not expired at `time`, and returns its id and result. The
+    /// returned id differs from `id` if only one of the attempts has a user.
     pub fn find(&self, id: WriteId, time: u64) -> Option<(WriteId, Judged)> {
-        // A try without a user may match the writes of several users, and is most likely a retry of the last one.
+        // Search newest first: an anonymous attempt may match the writes of several users, and most likely retries the
+        // last.
         planted!(ForgetWriteIds, return None);
         self.remembered(time).rev().find_map(|entry| match entry.write {
             RecentWrite::Id(known, judged) if known.is_same_write(id) => Some((known, judged)),
@@ -81,34 +84,34 @@ impl RecentWrites {
         })
     }
 
-    /// Whether a different request with the `Idempotency-Key` of `id` is remembered at `time`.
+    /// Returns whether a different request with the same `Idempotency-Key` as `id` is still retained at `time`.
     pub fn has_conflict(&self, id: WriteId, time: u64) -> bool {
         planted!(AcceptChangedRetry, return false);
         self.remembered(time).any(|entry| matches!(entry.write, RecentWrite::Id(known, _) if known.conflicts_with(id)))
     }
 
-    /// The number of those that are remembered at `time`.
+    /// Returns the number of entries that have not expired at `time`.
     pub fn count(&self, time: u64) -> usize {
         self.remembered(time).count()
     }
 
-    /// The milliseconds until another one fits; `None` if it does at `time`.
+    /// Returns the milliseconds until there is room for another write id, or `None` if there is room at `time`.
     pub fn wait_for_room(&self, time: u64) -> Option<u64> {
         self.remembered(time).nth_back(WRITES_MAX - 1).map(|write| write.until - time + 1)
     }
 
-    /// The milliseconds for which the key's buckets may still remember writes of this kind; `None` if they have none at
-    /// `time`.
+    /// Returns for how many more milliseconds the key's buckets of this kind may hold write ids, or `None` if they hold
+    /// none at `time`.
     pub(super) fn spilled_for(&self, by: SpilledBy, time: u64) -> Option<u64> {
         self.remembered(time).rfind(|entry| entry.mark() == Some(by)).map(|mark| mark.until - time + 1)
     }
 
-    /// Whether the key may have buckets.
+    /// Returns whether the key may have spilled write ids into buckets.
     pub fn has_spilled(&self) -> bool {
         self.0.iter().any(|entry| entry.mark().is_some())
     }
 
-    /// Notes that one of the key's buckets has got this write at `time`.
+    /// Records a marker that the write `id` was spilled into one of the key's buckets at `time`.
     pub fn mark_spill(&mut self, id: WriteId, judged: Judged, time: u64) {
         let by = SpilledBy::of(id);
         self.0.retain(|entry| entry.mark() != Some(by));
@@ -123,7 +126,7 @@ impl RecentWrites {
         self.0.iter().filter(move |write| write.until >= time)
     }
 
-    /// Remembers a write that is applied at `time`.
+    /// Records the id and result of a write that is applied at `time`.
     pub fn add(&mut self, id: WriteId, judged: Judged, time: u64) {
         self.push(RecentWrite::Id(id.spilling(false), judged), time);
     }

@@ -1,13 +1,15 @@
-//! Client sessions: a shard remembers the last write of each, so that a retry gets its result and changes nothing.
+//! Client sessions. A shard stores the last write of each session, so that a retry gets the original result and changes
+//! nothing.
 //!
-//! Session `a` writes with number 7, and the answer is lost. Its retry finds 7, and gets the stored result. Its next
-//! write has number 9 and replaces that entry, so a delayed copy of 7 is refused. Ten minutes later the session
-//! expires: the entry goes, and the *floor* of its user rises to 9. A copy of 9 is still refused, however late it is.
+//! For example, session `a` writes with sequence number 7, and the response is lost. The retry finds 7 and gets the
+//! stored result. The session's next write has number 9 and replaces the entry, so a delayed duplicate of 7 is
+//! rejected. Ten minutes later the session expires: its entry is removed, and its user's *floor* rises to 9. Numbers up
+//! to the floor are rejected, so a duplicate of 9 is never applied, however late it arrives.
 //!
-//! Invariants, which `tests.rs` tries with random histories:
-//! - a number is executed only if it is above the entry of its session and above the floors;
-//! - the highest of these never falls for any key, also across splits, merges and snapshots. So no number is executed
-//!   twice, whatever the clocks do.
+//! Invariants, which `tests.rs` checks with random histories:
+//! - a write is executed only if its sequence number is above its session's entry and above the floors;
+//! - for any key, the highest of these bounds never decreases, even across splits, merges and raft snapshots. No
+//!   sequence number is therefore executed twice, regardless of clocks.
 
 mod rows;
 mod table;
@@ -29,22 +31,24 @@ use crate::{
     wire::{Judged, Sequence, StaleNumber},
 };
 
-/// A write looks for idle sessions at most once in so many milliseconds.
+/// The minimum interval in milliseconds at which writes trigger a search for idle sessions.
 const PRUNE_MILLIS: u64 = 60_000;
 
-/// The summary of a shard's sessions, in the row of its machine. All is zero until a session has written.
+/// A summary of a shard's client sessions, stored in the state machine's row. All fields are zero until a session has
+/// written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Sessions {
     entries: u32,
-    /// The sum of the entries' hashes. It makes them part of the state that replicas compare.
+    /// The sum of the entries' hashes, which makes the entries part of the state that replicas compare.
     hash: u64,
-    /// The floor of all users.
+    /// The floor that applies to all users: sequence numbers up to this one are rejected.
     floor: u64,
-    /// The highest number that was ever executed.
+    /// The highest sequence number that was ever executed.
     highest: u64,
     /// The shard's service time at the last pruning.
     pruned_at: u64,
-    /// Whether a user has written in a session. Until then an anonymous write needs no scan.
+    /// Whether an authenticated user has written in a session. Until then, an anonymous write need not scan other
+    /// users' entries.
     has_users: bool,
 }
 
@@ -53,7 +57,8 @@ impl Sessions {
         self.highest > 0
     }
 
-    /// The result of the write with this `hash` if it is a retry; `None` if it is to be executed.
+    /// Returns the stored result if the write with this `hash` is a retry, `None` if it should be executed, or
+    /// [`StaleNumber`] if its sequence number may have been used.
     pub fn find(
         &self,
         shard: ShardId,
@@ -67,7 +72,8 @@ impl Sessions {
             probe!(Retries, "a retry in a session meets the result of its first try");
             return Ok(Ok(Some(judged)));
         }
-        // The floors count for a known session too. A merged neighbour may have expired a later number of it.
+        // Floors also apply to a session that has an entry: an absorbed shard may have expired a later number of that
+        // session.
         let used = entries.iter().map(|entry| entry.number).fold(self.floor, u64::max);
         if sequence.number <= used {
             probe!(Retries, "a shard refuses an old number of a session");
@@ -76,10 +82,11 @@ impl Sessions {
         Ok(Ok(None))
     }
 
-    /// The last writes and the floors under which an earlier try may be remembered.
+    /// Returns the session entries and user floors that may cover an earlier attempt of this write.
     ///
-    /// Nodes hear of the cluster's first user at different times, so one try of a write may be anonymous and the next
-    /// one a user's, or the reverse. An anonymous caller has all rights, so it may share the sessions of every user.
+    /// Nodes learn of the cluster's first user at different times, so one attempt of a write may be anonymous and the
+    /// next authenticated, or the reverse. An anonymous caller has all permissions, so it may share every user's
+    /// sessions.
     fn binding_entries(&self, shard: ShardId, sequence: Sequence, batch: &Batch) -> Result<Vec<Entry>, EngineError> {
         let own = Owner::of(sequence);
         let anonymous = Owner::of(sequence.anonymous());
@@ -103,8 +110,8 @@ impl Sessions {
         Ok(entries)
     }
 
-    /// Remembers the hash and the result of a write that is executed at `time`. Gives the hash of the write that no
-    /// retry can ask for any more.
+    /// Records the hash and result of a write that is executed at `time`. Returns the hash of the session's previous
+    /// write, which can no longer be retried.
     pub fn record(
         &mut self,
         shard: ShardId,
@@ -115,7 +122,7 @@ impl Sessions {
     ) -> Result<Option<[u8; 16]>, EngineError> {
         let owner = Owner::of(sequence);
         let last = rows::get(shard, owner, batch)?;
-        // A transaction's locks are released after its answer, so the session's next write may have come first.
+        // A transaction releases its locks after it has responded, so the session's next write may already be recorded.
         if last.is_some_and(|last| last.number >= sequence.number) {
             return Ok(None);
         }
@@ -128,7 +135,7 @@ impl Sessions {
         Ok(last.and_then(|last| last.result).map(|(hash, _)| hash))
     }
 
-    /// Takes over the sessions of a merged shard.
+    /// Merges in the sessions of an absorbed shard.
     pub fn absorb(
         &mut self,
         shard: ShardId,
@@ -147,25 +154,25 @@ impl Sessions {
         self.add_and_prune(shard, table, time, batch)
     }
 
-    /// The summary of a shard that keeps none of these sessions, and refuses all their numbers.
+    /// Returns the summary for a shard that keeps none of these sessions, but rejects all their sequence numbers.
     pub fn all_expired(self) -> Sessions {
         Sessions { floor: self.highest, highest: self.highest, ..Sessions::default() }
     }
 
-    /// Whether this is the summary of `table`.
+    /// Returns whether the entry count and checksum in this summary match `table`.
     pub fn describes(&self, table: &SessionTable) -> bool {
         let hash = table.0.iter().map(|(owner, entry)| rows::hash(*owner, *entry)).fold(0, u64::wrapping_add);
         hash == self.hash && table.0.len() == self.entries as usize
     }
 
-    /// Reads all entries.
+    /// Reads all of the shard's session entries, and verifies them against this summary.
     pub fn load(&self, shard: ShardId, batch: &Batch) -> Result<SessionTable, EngineError> {
         let table = if self.is_used() { rows::load(shard, batch)? } else { SessionTable::default() };
         self.check(shard, &table)?;
         Ok(table)
     }
 
-    /// Makes `table` the rows of a replica that begins with this summary.
+    /// Stores `table` as the session rows of a replica that starts from this summary.
     pub fn install(&self, shard: ShardId, table: SessionTable, batch: &mut Batch) -> Result<(), EngineError> {
         self.check(shard, &table)?;
         if self.is_used() {
@@ -195,7 +202,7 @@ impl Sessions {
         let mut old = self.load(shard, batch)?;
         let mut new = old.clone();
         for (owner, entry) in added.0 {
-            // Its time is that of another shard's clock.
+            // Reset the entry's time, which comes from the absorbed shard's clock.
             new.raise(owner, Entry { time, ..entry });
         }
         self.floor = self.floor.max(new.prune(time));
@@ -209,6 +216,7 @@ impl Sessions {
         Ok(())
     }
 
+    /// Replaces the entry of `owner`, and updates the entry count and checksum.
     fn change(&mut self, shard: ShardId, owner: Owner, old: Option<Entry>, new: Option<Entry>, batch: &mut Batch) {
         if old == new {
             return;

@@ -1,4 +1,5 @@
-//! The rows of a shard's sessions. Each entry has its own, so that a write costs the same with any number of clients.
+//! Stores a shard's client sessions. Each session has its own row, so that the cost of a write does not depend on the
+//! number of clients.
 
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -9,7 +10,8 @@ use crate::{
     wire::{decode, encode},
 };
 
-/// Shard, session and user follow this in [`Table::Meta`], which files of all formats have.
+/// The key prefix of session rows, followed by shard, session and user. The rows are in [`Table::Meta`], which exists
+/// in every storage format.
 const PREFIX: &[u8] = b"session/";
 
 fn key(shard: ShardId, owner: Owner) -> Vec<u8> {
@@ -24,7 +26,7 @@ fn parse(key: &[u8]) -> Result<(ShardId, Owner), EngineError> {
     Ok((ShardId(shard), Owner { user, session }))
 }
 
-/// The first key of a shard, and one behind its last.
+/// Returns the inclusive start key and exclusive end key of a shard's session rows.
 fn bounds(shard: ShardId) -> [Vec<u8>; 2] {
     let last = key(shard, Owner { user: u64::MAX, session: u64::MAX });
     [key(shard, Owner { user: 0, session: 0 }), [&last[..], &[0]].concat()]
@@ -38,7 +40,7 @@ pub(super) fn get(shard: ShardId, owner: Owner, batch: &Batch) -> Result<Option<
     Ok(batch.get(Table::Meta, &key(shard, owner))?.map(|row| decode(&row)).transpose()?)
 }
 
-/// The entries of all users for the session of `owner`.
+/// Returns the entries of all users that have the same session id as `owner`.
 pub(super) fn of_all_users(shard: ShardId, owner: Owner, batch: &Batch) -> Result<Vec<Entry>, EngineError> {
     let [start, mut end] = [0, u64::MAX].map(|user| key(shard, Owner { user, ..owner }));
     end.push(0);
@@ -59,7 +61,7 @@ pub(super) fn load(shard: ShardId, batch: &Batch) -> Result<SessionTable, Engine
     Ok(table)
 }
 
-/// Removes the sessions of a replica. It decodes nothing, since a damaged replica is removed too.
+/// Deletes all session rows of a replica. The rows are not decoded, so that this also works for a corrupt replica.
 pub(in crate::shard) fn erase(shard: ShardId, batch: &mut Batch) -> Result<(), EngineError> {
     let [start, end] = bounds(shard);
     let rows: Vec<_> = batch.scan(Table::Meta, &start, &end)?.collect::<Result<_, _>>()?;
@@ -69,7 +71,7 @@ pub(in crate::shard) fn erase(shard: ShardId, batch: &mut Batch) -> Result<(), E
     Ok(())
 }
 
-/// The shards that have rows of sessions, ascending.
+/// Returns the shards that have session rows, in ascending order.
 pub(in crate::shard) fn shards(view: &View) -> Result<Vec<ShardId>, EngineError> {
     let mut shards = Vec::new();
     for row in view.scan(Table::Meta, PREFIX, &bounds(ShardId(u64::MAX))[1])? {

@@ -1,4 +1,5 @@
-//! All sessions of a shard as one value, for the rare moments that need them all: expiry, splits, merges and snapshots.
+//! All sessions of a shard in one in-memory table, for the rare operations that need them all: expiry, splits, merges
+//! and raft snapshots.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -6,20 +7,21 @@ use serde::{Deserialize, Serialize};
 
 use crate::wire::{Judged, Sequence};
 
-/// A session expires after so many milliseconds of the shard's service time without a write.
+/// A session expires after this many milliseconds of service time without a write.
 pub(super) const IDLE_MILLIS: u64 = 10 * 60_000;
-/// Entries at which a table is pruned. With about 60 bytes each, they fit into any frame beside a merged shard's rows.
+/// The number of entries that triggers pruning. At about 60 bytes each, they fit into any network frame together with a
+/// merged shard's rows.
 pub(super) const ENTRIES_MAX: u32 = 4096;
-/// Sessions that pruning leaves. The gap to [`ENTRIES_MAX`] spreads its cost over many writes.
+/// The maximum number of sessions left after pruning. The gap to [`ENTRIES_MAX`] amortizes pruning over many writes.
 pub(super) const SESSIONS_KEPT: usize = 3072;
-/// Floors of users that pruning leaves.
+/// The maximum number of per-user floors left after pruning.
 const FLOORS_KEPT: usize = 512;
 
-/// The name of an entry.
+/// The key of an entry in the session table: a user and a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Owner {
     pub user: u64,
-    /// Zero for the entry with the user's floor.
+    /// The session id, or zero for the entry that holds the user's floor.
     pub session: u64,
 }
 
@@ -28,20 +30,20 @@ impl Owner {
         Owner { user: sequence.user, session: sequence.session.get() }
     }
 
-    /// The entry with the floor of the same user.
+    /// Returns the key of the entry that holds this user's floor.
     pub fn floor(self) -> Owner {
         Owner { session: 0, ..self }
     }
 }
 
-/// The last write of a session, or the floor of a user.
+/// The last write of a session, or a user's floor: the highest sequence number of that user's expired sessions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Entry {
-    /// No number up to this one is executed any more.
+    /// The highest used sequence number. Writes with numbers up to this one are no longer executed.
     pub number: u64,
     /// The shard's service time when the entry last changed.
     pub time: u64,
-    /// The hash of the write's id, and its result. A floor has none.
+    /// The hash of the write's id, and the write's result. `None` for a floor entry.
     pub result: Option<([u8; 16], Judged)>,
 }
 
@@ -54,7 +56,7 @@ impl SessionTable {
         self.0.is_empty()
     }
 
-    /// Keeps the entry with the higher number.
+    /// Inserts `entry`, unless the existing entry of `owner` has an equal or higher sequence number.
     pub(super) fn raise(&mut self, owner: Owner, entry: Entry) {
         let kept = self.0.entry(owner).or_insert(entry);
         if kept.number < entry.number {
@@ -62,8 +64,8 @@ impl SessionTable {
         }
     }
 
-    /// Replaces idle and surplus sessions by floors. Gives the highest floor that had no space, which then holds for
-    /// all users.
+    /// Evicts idle and excess sessions, and raises their users' floors instead. Returns the highest floor that was
+    /// itself evicted, which the caller must apply to all users.
     pub(super) fn prune(&mut self, time: u64) -> u64 {
         let mut count_by_user = BTreeMap::new();
         let mut sessions = Vec::new();
@@ -73,7 +75,7 @@ impl SessionTable {
             let is_idle = entry.time.saturating_add(IDLE_MILLIS) < time;
             sessions.push((is_idle, *rank, owner, entry.number));
         }
-        // Users take turns, so one who opens many sessions loses their own and not those of the others.
+        // Keep sessions round-robin by user, so that a user who opens many sessions evicts only their own.
         sessions.sort_by_key(|(is_idle, rank, ..)| (*is_idle, *rank));
         for (place, (is_idle, _, owner, number)) in sessions.into_iter().enumerate() {
             if is_idle || place >= SESSIONS_KEPT {

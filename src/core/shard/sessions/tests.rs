@@ -1,4 +1,4 @@
-//! Random histories of sessions, and the limits that no story reaches.
+//! Tests client sessions with random histories, and at limits that no story test reaches.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,7 +31,7 @@ fn engine() -> Engine {
     Engine::open(&MemoryDisk::default(), "/store.redb".as_ref()).unwrap()
 }
 
-/// Requests arrive late and often. Each locks its key, and is recorded at any later time, as a transaction is.
+/// Requests are delayed and duplicated. Like a transaction, each one locks its key and is recorded at some later time.
 #[test]
 fn no_number_is_executed_twice_across_expiry_splits_and_merges() {
     let engine = engine();
@@ -47,7 +47,7 @@ fn no_number_is_executed_twice_across_expiry_splits_and_merges() {
                 sent.push((rng.below(4), rng.below(3) as u8, step));
             }
             let (key, session, number) = sent[sent.len().saturating_sub(1 + rng.below(8) as usize)];
-            // Each try may come through a node that has not heard of any user yet.
+            // Any attempt may come through a node that does not know of any user yet.
             let user = if seed % 2 == 1 && rng.chance(0.5) { "" } else { "user" };
             let sequence = Sequence::new(user, &[session], number);
             let (&first, shard) = by_first_key.range_mut(..=key).next_back().unwrap();

@@ -1,4 +1,5 @@
-//! The memory that a transaction leaves in use. `tests/stories` has its rules.
+//! Tests that a transaction does not keep its log entry in memory. `tests/stories` covers the semantics of
+//! transactions.
 
 use super::*;
 use crate::{
@@ -21,7 +22,7 @@ fn neither_rows_nor_watches_nor_ttls_keep_an_entry_in_memory() {
     assert!(!entry.is_unique());
 
     let reply = machine.transact(op, Proposal::plain(Epoch::FIRST.version), &mut batch).unwrap();
-    // The group takes these after each command.
+    // The raft group drains the row changes after each command.
     machine.changes.clear();
     assert!(matches!(&reply, Reply::Transacted(done) if done.dues.len() == 1) && machine.news.len() == 1);
     assert!(entry.is_unique());
