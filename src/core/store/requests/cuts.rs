@@ -1,12 +1,13 @@
-//! A store's part in a cut: a short pause of writes, a view, and the pages of the shards that it has led meanwhile.
+//! A store's part in a consistent snapshot. The store briefly pauses writes, pins a view, and then serves pages from
+//! the shards that it led throughout the pause.
 //!
 //! Invariants:
-//! - a shard is a piece only if its log has not changed between the view and the coordinator's `Resume`, and a
-//!   majority confirms its leader afterwards. So a pause that ends early costs a retry, and no safety
-//!   (story `a_deposed_leader_has_no_piece_of_a_cut`, check T);
-//! - writes are paused for a tenth of the time at most (asserted, check V);
-//! - while an administrator asks for a cut, no other user's cut begins a pause (asserted);
-//! - few views are held, and none for long if no page is asked for (asserted, check V).
+//! - a shard joins the snapshot only if its log has not changed between pinning the view and the coordinator's
+//!   `Resume`, and a quorum confirms its leader afterwards. A pause that ends early therefore causes a retry, but never
+//!   an inconsistency (story `a_deposed_leader_has_no_piece_of_a_cut`, check T);
+//! - writes are paused for at most a tenth of the time (asserted, check V);
+//! - while an administrator is requesting a snapshot, no other user's snapshot starts a pause (asserted);
+//! - the number of pinned views is limited, and an idle view is soon released (asserted, check V).
 
 mod admission;
 
@@ -43,45 +44,48 @@ use crate::{
     wire::{ChangedKeys, CutId, CutReply, CutStep, PieceRevision, PieceTime, RefusalCause, ShardOrder},
 };
 
-/// A cut ends if it is not asked for during this time.
+/// A consistent snapshot is released after it has received no request for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
-/// The same before its `Resume`.
+/// The idle timeout of a consistent snapshot that has not received its `Resume` yet.
 const UNRESUMED_MAX: Duration = Duration::from_secs(1);
-/// After a pause, writes go on for this many times its length.
+/// After a write pause, no new pause starts for this multiple of its length.
 const REST_TIMES: u32 = 9;
 
-/// Locked keys that a piece remembers. Further ones are looked up in its view.
+/// The maximum number of locked keys listed for each shard in a consistent snapshot. Further locks are looked up in the
+/// view.
 const LOCKS_MAX: Threshold<usize> = threshold!("cut-locks", 256);
 
-/// A pause of writes.
+/// A pause of all writes on this store, during which it pins the view for a consistent snapshot.
 struct Pause {
     cut: CutId,
     purpose: Purpose,
-    /// The coordinator's request, until the view is taken.
+    /// The coordinator's pending request. `None` once the view is pinned and the response is sent.
     ticket: Option<Ticket>,
-    /// Whether the view is taken without waiting for more entries.
+    /// Whether to pin the view without waiting any longer for leaders to apply their logs.
     is_impatient: bool,
     since: Instant,
     until: Instant,
     writes: Vec<Waiting>,
-    /// Prophet's last order for each shard since the pause began.
+    /// The latest order from Prophet for each shard, deferred until the pause ends.
     orders: BTreeMap<ShardId, ShardOrder>,
 }
 
-/// A shard in a cut.
+/// One shard's part of a consistent snapshot.
 #[derive(Clone)]
 pub struct Piece {
     shard: ShardId,
     range: KeyRange,
-    /// The term of its leader, and the last index of its log.
+    /// The leader's term and the last log index when the view was pinned.
     log: (u64, u64),
-    /// The time of the shard.
+    /// The shard time when the view was pinned, in milliseconds.
     time: u64,
-    /// See [`PieceTime`].
+    /// An upper bound for the Unix time in milliseconds at `time`, if known. See [`PieceTime`].
     stamp: Option<u64>,
-    /// See [`PieceRevision`].
+    /// The shard's revision in the view. See [`PieceRevision`].
     revision: u64,
+    /// The first locked keys that the leader knew of when the view was pinned.
     locked: Vec<Bytes>,
+    /// The key from which `locked` may be incomplete, if any.
     more_locks_from: Option<Bytes>,
 }
 
@@ -90,33 +94,34 @@ impl Piece {
         self.shard
     }
 
-    /// Whether this store still leads the shard, and its log is as it was when the view was taken.
+    /// Returns whether this store still leads the shard, and the shard's log is unchanged since the view was pinned.
     pub fn has_same_log(&self, replicas: &Replicas) -> bool {
         replicas.group(self.shard).and_then(|group| group.applied_log()) == Some(self.log)
     }
 }
 
-/// A request for rows of a cut.
+/// A queued request for rows from a consistent snapshot.
 pub struct Asked {
     ticket: Ticket,
     id: CutId,
     step: CutStep,
 }
 
-/// A view with its pieces.
+/// This store's part of a consistent snapshot: a pinned view, and the shards that are served from it.
 struct Cut {
     view: PinnedView,
     purpose: Purpose,
-    /// The time at which this store has pinned the view.
+    /// When this store pinned the view.
     since: Instant,
-    /// The shards that may become pieces, until `Resume`.
+    /// The shards that may join the snapshot. `None` after `Resume`.
     candidates: Option<Vec<Piece>>,
-    /// Shards whose leadership is being confirmed, by the token of that read.
+    /// The shards whose leadership is being confirmed, keyed by the token of the confirming read.
     confirming: BTreeMap<u64, Piece>,
-    /// By their first keys.
+    /// The confirmed shards, keyed by start key.
     pieces: BTreeMap<Vec<u8>, Piece>,
-    /// The `Resume` that waits for the confirmations.
+    /// The pending `Resume` request, which waits for the leadership confirmations.
     ticket: Option<Ticket>,
+    /// When the last request for this snapshot arrived.
     asked: Instant,
 }
 
@@ -130,23 +135,24 @@ impl Cut {
     }
 }
 
-/// The cuts of a store.
+/// The consistent snapshots that a store holds, and its current write pause.
 #[derive(Default)]
 pub struct Cuts {
     pause: Option<Pause>,
-    /// No pause begins earlier.
+    /// The earliest time at which the next write pause may start.
     not_before: Instant,
-    /// The last try of an administrator, unless it was resumed, and the time until which other cuts are refused.
+    /// An administrator's latest snapshot attempt, unless it was resumed, and the time until which other users'
+    /// snapshots are rejected.
     reserved: Option<(CutId, Instant)>,
-    /// Until this time shared cuts take all pauses.
+    /// Until this time, all write pauses are reserved for shared snapshots.
     shared_until: Instant,
     held: BTreeMap<CutId, Cut>,
-    /// Requests for rows, which the next turn reads.
+    /// The queued requests for rows, which the next turn serves.
     asked: VecDeque<Asked>,
 }
 
 impl Cuts {
-    /// The number of views that are held, and of pauses.
+    /// Returns the number of pinned views, plus one if writes are paused.
     pub fn len(&self) -> usize {
         self.held.len() + usize::from(self.is_paused())
     }
@@ -155,7 +161,7 @@ impl Cuts {
         self.pause.is_some()
     }
 
-    /// Keeps an order until the pause is over. False if there is no pause.
+    /// Defers an order from Prophet until the write pause ends. Returns false if writes are not paused.
     pub fn pause_order(&mut self, order: ShardOrder) -> bool {
         let Some(pause) = &mut self.pause else { return false };
         probe!(Cuts, "an order of Prophet waits for a cut");
@@ -163,13 +169,13 @@ impl Cuts {
         true
     }
 
-    /// The orders that have waited during the pause for `cut`.
+    /// Removes and returns the orders that were deferred during the write pause for `cut`.
     pub fn take_orders(&mut self, cut: CutId) -> BTreeMap<ShardId, ShardOrder> {
         let pause = self.pause.as_mut().filter(|pause| pause.cut == cut);
         pause.map(|pause| std::mem::take(&mut pause.orders)).unwrap_or_default()
     }
 
-    /// Keeps a write until the pause is over.
+    /// Defers a write until the pause ends.
     pub fn pause_write(&mut self, write: Waiting, waiting: &mut WaitingRequests) {
         probe!(Cuts, "a write waits for a cut");
         waiting.set_aside(&write);
@@ -180,19 +186,19 @@ impl Cuts {
         self.pause.iter().flat_map(|pause| &pause.writes)
     }
 
-    /// The coordinator has sent a step of this cut.
+    /// Resets the idle timeout of a consistent snapshot, because its coordinator has sent a request.
     pub fn keep_alive(&mut self, id: CutId, now: Instant) {
         if let Some(cut) = self.held.get_mut(&id) {
             cut.asked = now;
         }
     }
 
-    /// The ranges that this store serves in the cut.
+    /// Returns the key ranges that this store serves in a consistent snapshot.
     pub fn pieces(&self, id: CutId) -> CutReply {
         self.held.get(&id).map_or(CutReply::Over, Cut::ranges)
     }
 
-    /// The answer to [`CutStep::Revisions`].
+    /// Builds the response to [`CutStep::Revisions`].
     pub fn revisions(&self, id: CutId, cx: &Context) -> CutReply {
         let Some(cut) = self.held.get(&id) else { return CutReply::Over };
         let pieces = cut.pieces.values().map(|piece| PieceRevision {
@@ -209,7 +215,8 @@ impl Cuts {
         CutReply::StampedRevisions(cx.id, cx.incarnation, pieces.collect(), times)
     }
 
-    /// The answer to [`CutStep::ChangedKeys`]. The replica has gone on since the cut, and may have lost keys or history.
+    /// Builds the response to [`CutStep::ChangedKeys`]. The replica has advanced since the snapshot, and may have lost
+    /// keys or history. Such ranges are reported as changed.
     pub fn changed_keys(
         &self,
         id: CutId,
@@ -231,7 +238,8 @@ impl Cuts {
         CutReply::ChangedKeys(changed)
     }
 
-    /// Makes the cut `id` from the view and the pieces of a `shared` one.
+    /// Creates the consistent snapshot `id` from the view and shards of the existing snapshot `shared`, without pausing
+    /// writes.
     pub fn copy(&mut self, shared: CutId, id: CutId, purpose: Purpose, cx: &Context) -> CutReply {
         if self.held.contains_key(&id) {
             return self.pieces(id);
@@ -258,11 +266,11 @@ impl Cuts {
     fn hold(&mut self, id: CutId, cut: Cut, cx: &Context) {
         let before = self.held.insert(id, cut);
         assert!(before.is_none(), "cut {id} has two views");
-        // One slot is reserved for shared cuts.
+        // The limit is one higher than configured, because shared snapshots have a reserved slot.
         invariant!(self.held.len() <= cx.config.snapshots_max.max(2) + 1, "{} cuts pin a view", self.held.len());
     }
 
-    /// Pauses writes for a cut that is admitted.
+    /// Pauses writes for a consistent snapshot that [`Self::admit`] has accepted.
     pub fn begin_pause(&mut self, ticket: Ticket, cut: CutId, purpose: Purpose, length: Duration, now: Instant) {
         assert!(!self.is_paused(), "cut {cut} pauses during another pause");
         invariant!(now >= self.not_before, "cut {cut} pauses writes before their rest is over");
@@ -275,7 +283,8 @@ impl Cuts {
             Some(Pause { cut, purpose, ticket: Some(ticket), is_impatient: false, since, until, writes, orders });
     }
 
-    /// Half of the pause for this cut is over, or all of it. Says whether the pause has to end.
+    /// Handles the timer that fires halfway through the write pause for `cut`, and again at its end. Returns whether
+    /// the pause must end.
     pub fn note_time(&mut self, cut: CutId, is_over: bool) -> bool {
         let Some(pause) = self.pause.as_mut().filter(|pause| pause.cut == cut) else { return false };
         probe!(Cuts, is_over, "a store resumes its writes by itself");
@@ -283,12 +292,13 @@ impl Cuts {
         is_over
     }
 
-    /// The cut whose pause should be over by `now`. Its timer was lost.
+    /// Returns the consistent snapshot whose write pause should have ended by `now`, which means that its timer was
+    /// lost.
     pub fn late_pause(&self, now: Instant) -> Option<CutId> {
         self.pause.as_ref().filter(|pause| pause.until <= now).map(|pause| pause.cut)
     }
 
-    /// Gives the writes that have waited.
+    /// Ends the write pause for `cut`, and returns the deferred writes.
     #[must_use]
     pub fn end_pause(&mut self, cut: CutId, now: Instant, out: &mut StoreReady) -> Vec<Waiting> {
         let Some(Pause { ticket, since, writes, .. }) = self.pause.take_if(|pause| pause.cut == cut) else {
@@ -303,20 +313,21 @@ impl Cuts {
         writes
     }
 
-    /// Gives up the view of a cut.
+    /// Releases the view of a consistent snapshot, and fails its pending `Resume`, if any.
     pub fn end(&mut self, id: CutId, out: &mut StoreReady) {
         if let Some(ticket) = self.held.remove(&id).and_then(|cut| cut.ticket) {
             out.send_before_commit.push(Send::Cut { ticket, reply: CutReply::Over });
         }
     }
 
-    /// The shards that may become pieces. Only the first `Resume` of a cut gets them.
+    /// Removes and returns the shards that may join the consistent snapshot. Only its first `Resume` gets them.
     pub fn take_candidates(&mut self, id: CutId) -> Option<Vec<Piece>> {
         self.reserved.take_if(|(cut, _)| *cut == id);
         self.held.get_mut(&id)?.candidates.take()
     }
 
-    /// The `Resume` waits for the reads with these tokens. Gives its answer if there are none.
+    /// Makes a `Resume` request wait for the leadership confirmations in `confirming`. Returns the response immediately
+    /// if there are none.
     pub fn await_confirmations(
         &mut self,
         ticket: Ticket,
@@ -337,7 +348,8 @@ impl Cuts {
         None
     }
 
-    /// The result of a read that no request waits for. Gives the answer to a `Resume` if it was the last one of a cut.
+    /// Handles the result of a read that confirms leadership for a consistent snapshot. Returns the response to
+    /// `Resume` after the last confirmation.
     pub fn confirm_piece(&mut self, token: u64, is_confirmed: bool) -> Option<Send> {
         let cut = self.held.values_mut().find(|cut| cut.confirming.contains_key(&token))?;
         let piece = cut.confirming.remove(&token).filter(|_| is_confirmed);
@@ -346,14 +358,16 @@ impl Cuts {
         Some(Send::Cut { ticket, reply: cut.ranges() })
     }
 
-    /// Whether the view of a pause is to be taken now.
+    /// Returns whether the view for the current write pause should be pinned now: all leaders have applied their logs,
+    /// or half of the pause has elapsed.
     pub fn is_view_due(&self, replicas: &Replicas) -> bool {
         let is_applied = || replicas.groups().all(|(_, group)| !group.leads() || group.applied_log().is_some());
         self.pause.as_ref().is_some_and(|pause| pause.ticket.is_some() && (pause.is_impatient || is_applied()))
     }
 
-    /// Pins `view`, which has all that the groups have applied. `time_of` gives the time of a led shard, unless the
-    /// shard may show a key that was overdue when the pause began.
+    /// Pins `view` for the current write pause. The view must contain everything that the raft groups have applied.
+    /// `time_of` returns the time of a shard that this store leads, or `None` if the shard may show a key that was
+    /// overdue when the pause began.
     pub(in crate::store) fn take_view(
         &mut self,
         view: &View,
@@ -370,7 +384,7 @@ impl Cuts {
             let range = &machine.shard().range;
             let mut known = locks.locked(shard, range).cloned();
             let locked = known.by_ref().take(LOCKS_MAX.get()).collect();
-            // A new leader learns of the locks of earlier ones on its walk.
+            // A new leader discovers earlier leaders' locks during its TTL scan, so the unscanned keys may have more.
             let not_walked = ttls.first_key_not_walked(shard, cx.replicas).map(|key| key.max(&range.start));
             let more_locks_from = known.next().into_iter().chain(not_walked.map(Bytes::copy_from_slice)).min();
             let more_locks_from = more_locks_from.filter(|key| range.contains(key));
@@ -401,7 +415,7 @@ impl Cuts {
         cx.out.send_before_commit.push(Send::Cut { ticket, reply: CutReply::Paused });
     }
 
-    /// Queues a request for rows until the next turn, or gives the refusal.
+    /// Queues a request for rows until the next turn. Returns a rejection if the queue is full.
     pub fn ask(&mut self, ticket: Ticket, id: CutId, step: CutStep, asked_max: usize) -> Option<CutReply> {
         if self.asked.len() >= asked_max {
             return Some(CutReply::Later("too many pages wait".into()));
@@ -410,14 +424,15 @@ impl Cuts {
         None
     }
 
-    /// Takes the oldest request for rows, with the view of its cut unless that is over.
+    /// Dequeues the oldest request for rows, with the view of its consistent snapshot unless that has been released.
     pub fn next_asked(&mut self) -> Option<(Asked, Option<View>)> {
         let asked = self.asked.pop_front()?;
         let view = self.held.get(&asked.id).map(|cut| cut.view.get().clone());
         Some((asked, view))
     }
 
-    /// The read for [`Self::next_asked`]. `None` if the cut is over, and the request is answered.
+    /// Creates the read job for a request from [`Self::next_asked`]. If the snapshot no longer serves the key, rejects
+    /// the request and returns `None`.
     pub fn begin_page(&self, asked: Asked, view: Option<View>, out: &mut StoreReady) -> Option<CutPageJob> {
         let Asked { ticket, id, step } = asked;
         let key = match &step {
@@ -436,7 +451,7 @@ impl Cuts {
         Some(CutPageJob { ticket, cut: id, shard: piece.shard, time: piece.time, step, view })
     }
 
-    /// The answer with the rows that were read. A damaged row ends the cut.
+    /// Builds the response from a finished page read. A corrupt row releases the consistent snapshot.
     pub fn finish_page(
         &mut self,
         read: CutPageRead,
@@ -449,7 +464,7 @@ impl Cuts {
         let stamp = piece.and_then(|piece| piece.stamp);
         let mut damage = None;
         let reply = match reply {
-            // The cut has ended meanwhile, or the replica was quarantined.
+            // The snapshot was released during the read, or the replica was quarantined.
             Ok(Ok(_) | Err(EngineError::Damaged(_))) | Err(_) if !is_trusted => CutReply::Over,
             Ok(Err(EngineError::Damaged(why))) | Err(why) => {
                 self.end(cut, out);
@@ -466,17 +481,18 @@ impl Cuts {
         Ok(Served { reply: Send::Cut { ticket, reply }, bytes, damage })
     }
 
-    /// Gives up all views.
+    /// Releases the views of all consistent snapshots.
     pub fn end_all(&mut self, out: &mut StoreReady) {
         self.held.keys().copied().collect::<Vec<_>>().into_iter().for_each(|id| self.end(id, out));
     }
 
-    /// Gives up views that were held for too long.
+    /// Releases views that are idle, and views that are too old if the disk is full.
     pub fn tick(&mut self, now: Instant, is_disk_full: bool, out: &mut StoreReady) {
         let over = self.held.iter_mut().filter_map(|(id, cut)| {
             cut.view.tick();
             let patience = if cut.candidates.is_some() { UNRESUMED_MAX } else { SILENCE_MAX };
-            // A view keeps disk space from being used again, but a large backup needs its time.
+            // A pinned view prevents the reuse of disk space, but a large backup takes long. Enforce the age limit only
+            // on a full disk.
             (cut.view.is_expired() && is_disk_full || now.since(cut.asked) > patience).then_some(*id)
         });
         over.collect::<Vec<_>>().into_iter().for_each(|id| self.end(id, out));

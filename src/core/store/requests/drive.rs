@@ -1,5 +1,5 @@
-//! The store's side of locks, cuts and exports: it restarts the requests that they release, calls into the raft
-//! groups for them, and quarantines the replicas in which they find damage.
+//! Connects the store to locks, consistent snapshots and exports. The store restarts the requests that they release,
+//! calls the raft groups on their behalf, and quarantines replicas in which they find corruption.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -13,17 +13,18 @@ use crate::{
 };
 
 impl Store {
-    /// Begins a request again that has waited for a locked key or for a cut. Its shard may have been split meanwhile.
+    /// Restarts a request that waited for a lock or a write pause. Uses the current epoch, since the shard may have
+    /// split meanwhile.
     fn take_up(&mut self, request: Waiting) {
         self.waiting.take_back(&request);
         let epoch_version = self.replicas.descriptor(request.shard).map_or(0, |here| here.epoch.version);
         self.begin_or_refuse(request, epoch_version);
     }
 
-    /// Reports the locks that are due, and moves the wait queues of released keys.
+    /// Reports overdue locks, and restarts the requests that waited for released keys.
     pub(in crate::store) fn work_on_locks(&mut self, view: &View) -> Result<(), EngineError> {
         let mut broken = Vec::new();
-        // These rows were written or found a moment ago.
+        // Blocking is acceptable: these rows were written or read a moment ago, so they are likely cached.
         let reports = Patience::Waits.run(|| self.features.locks.take_overdue(view, self.now, &mut broken))?;
         self.quarantine_all(broken);
         self.out.send_before_commit.extend(reports);
@@ -44,7 +45,7 @@ impl Store {
         Ok(())
     }
 
-    /// Whether the answers of this turn leave memory for another one.
+    /// Returns whether this turn's responses leave room in the memory budget for another one.
     #[inline]
     pub(in crate::store) fn may_answer_more(&self) -> bool {
         self.answered_bytes < self.config.answers_bytes_max
@@ -100,11 +101,11 @@ impl Store {
         }
     }
 
-    /// Begins the pause for a cut, or gives the refusal.
+    /// Pauses writes for a consistent snapshot, or returns the rejection.
     fn pause(&mut self, ticket: Ticket, id: CutId, length: Duration, purpose: Purpose) -> Option<CutReply> {
         let refusal = self.features.cuts.admit(id, purpose, &context!(self));
         if refusal.is_none() {
-            // No removal is proposed during the pause.
+            // Remove overdue keys first, since nothing is proposed during the pause.
             self.expire_before_cut();
             self.features.cuts.begin_pause(ticket, id, purpose, length, self.now);
         }
@@ -116,13 +117,14 @@ impl Store {
         for write in self.features.cuts.end_pause(cut, self.now, &mut self.out) {
             self.take_up(write);
         }
-        // After the writes, which a leader that hands over would refuse.
+        // Run Prophet's orders after the writes: a leader that is transferring leadership would reject them.
         for order in orders.into_values() {
             self.follow_order(order);
         }
     }
 
-    /// Asks a majority of each unchanged shard to confirm its leader, and ends the pause.
+    /// Handles `Resume`: starts a quorum check of the leadership of each shard whose log is unchanged, and ends the
+    /// write pause.
     fn resume(&mut self, ticket: Ticket, id: CutId) -> Option<CutReply> {
         let Some(candidates) = self.features.cuts.take_candidates(id) else {
             return Some(CutReply::Over);
@@ -147,15 +149,16 @@ impl Store {
             self.dirty.insert(shard);
             confirming.extend((asked == Some(Ok(()))).then_some((token, piece)));
         }
-        // The paused writes change the logs, so they go on only after the comparison.
+        // Resume writes only after the comparison above, because they change the logs.
         self.end_pause(id);
         self.features.cuts.await_confirmations(ticket, id, confirming)
     }
 
-    /// Takes the view of a pause, and reads pages. `view` has all that the groups have applied.
+    /// Pins the view for a write pause if it is due, and reads requested snapshot pages. `view` must contain everything
+    /// that the raft groups have applied.
     pub(in crate::store) fn work_on_cuts(&mut self, view: &View) -> Result<(), EngineError> {
         if self.features.cuts.is_view_due(&self.replicas) {
-            // A full disk takes no removal, and can still be backed up.
+            // Ignore overdue keys on a full disk: they cannot be removed, and a backup must still be possible.
             let is_disk_full = self.has_no_space_for_entries();
             let ttls = &self.features.ttls;
             let time_of = |shard, arrived| {

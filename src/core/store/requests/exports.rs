@@ -1,10 +1,10 @@
-//! Exports, for backups: all rows of a shard, page by page, as they were when the first page was read.
+//! Serves exports for backups: all rows of a shard, page by page, as of the moment when the first page was read.
 //!
 //! Invariants:
-//! - all pages come from the view of the first one, whatever happens to the shard meanwhile
-//!   (story `an_export_shows_one_moment`);
-//! - few views are held, and none for long if no page is asked for: a view keeps disk space from being used again, and
-//!   rows in memory (asserted, check V).
+//! - all pages come from the view of the first page, whatever happens to the shard meanwhile (story
+//!   `an_export_shows_one_moment`);
+//! - the number of pinned views is limited, and an idle view is soon released, because a view prevents the reuse of
+//!   disk space and keeps rows in memory (asserted, check V).
 
 use std::collections::BTreeMap;
 
@@ -31,28 +31,28 @@ use crate::{
     wire::{Answer, DataReply, HeldView, Refusal, RefusalCause},
 };
 
-/// Ticks after which a view is given up if no page is asked for, ten seconds by default.
+/// The number of ticks without a page request after which an export's view is released. Ten seconds by default.
 const SILENT_TICKS_MAX: u64 = 100;
 
-/// A page that was asked for.
+/// A pending request for the next page of an export.
 struct Asked {
     ticket: Ticket,
     from: Bytes,
     bytes_max: u32,
 }
 
-/// An export that has more pages.
+/// An export in progress, with the view that it has pinned for its remaining pages.
 struct Export {
     shard: ShardId,
     view: PinnedView,
-    /// The time of the shard in that view, if the pages have TTLs.
+    /// The shard time in the pinned view, if the pages include TTLs.
     time: Option<u64>,
-    /// See [`crate::wire::Exported::stamp`].
+    /// An upper bound for the Unix time in milliseconds at `time`. See [`crate::wire::Exported::stamp`].
     stamp: Option<u64>,
     asked: Option<Asked>,
 }
 
-/// The exports under way, by the number of their view.
+/// The exports in progress, keyed by the number of their view.
 #[derive(Default)]
 pub struct Exports {
     under_way: BTreeMap<u64, Export>,
@@ -60,23 +60,24 @@ pub struct Exports {
 }
 
 impl Exports {
-    /// The number of views that are held.
+    /// Returns the number of pinned views.
     pub fn len(&self) -> usize {
         self.under_way.len()
     }
 
-    /// The name of the view that the next export will hold.
+    /// Returns the id of the view that the next export will pin.
     pub fn next_view(&self, store: StoreId, incarnation: Incarnation) -> HeldView {
         HeldView { store, incarnation, number: self.begun + 1 }
     }
 
-    /// Whether this view is pinned here. The numbers of another store, or from before a restart, mean other views.
+    /// Returns whether this store has pinned the view `held`. View numbers are only meaningful within one incarnation
+    /// of one store.
     pub fn has(&self, held: HeldView, cx: &Context) -> bool {
         (held.store, held.incarnation) == (cx.id, cx.incarnation) && self.under_way.contains_key(&held.number)
     }
 
-    /// If `reply` is the first page of an export, it gets its stamp. If there are more, `view` is held for them. `time`
-    /// is that of the shard.
+    /// Finishes the first page of an export: adds its Unix timestamp, and pins `view` if more pages follow. Any other
+    /// `reply` is returned unchanged. `time` is the shard time.
     #[inline]
     pub fn hold_view(
         &mut self,
@@ -104,7 +105,7 @@ impl Exports {
         reply
     }
 
-    /// A later page is asked for. The next turn reads it.
+    /// Queues a request for a later page of an export. The next turn reads it.
     pub fn ask(
         &mut self,
         ticket: Ticket,
@@ -119,7 +120,7 @@ impl Exports {
             return Err(Refusal::invalid("this export is over; begin the shard again".into()));
         };
         export.view.mark_used();
-        // The router has asked again, since the answer took too long.
+        // If a request is already pending, the router has timed out and retried. Reject the earlier one.
         let earlier = export.asked.replace(Asked { ticket, from, bytes_max });
         if let Some(Asked { ticket, .. }) = earlier {
             cx.out.reply(ticket, DataReply::Refused(Refusal::unavailable("this page was asked for again".into())));
@@ -127,13 +128,13 @@ impl Exports {
         Ok(())
     }
 
-    /// The number and the view of the first export of which a page is asked for.
+    /// Returns the number and view of the first export that has a pending page request.
     pub fn next_asked(&self) -> Option<(u64, View)> {
         let (number, export) = self.under_way.iter().find(|(_, export)| export.asked.is_some())?;
         Some((*number, export.view.get().clone()))
     }
 
-    /// The read for [`Self::next_asked`].
+    /// Creates the read job for the export that [`Self::next_asked`] returned.
     pub fn begin_page(&mut self, number: u64, view: View, cx: &Context) -> ExportPageJob {
         let export = self.under_way.get_mut(&number).expect("listed just now");
         let Asked { ticket, from, bytes_max } = export.asked.take().expect("listed just now");
@@ -152,7 +153,7 @@ impl Exports {
         ExportPageJob { ticket, held, shard: export.shard, from, bytes_max, time: export.time, view }
     }
 
-    /// The answer with the page that was read. The last page ends the export.
+    /// Builds the response from a finished page read. The last page releases the export's view.
     pub fn finish_page(&mut self, read: ExportPageRead, known: &Damage) -> Result<Served, EngineError> {
         let ExportPageRead { ticket, held, reply } = read;
         let refused = |refusal| Served {
@@ -171,7 +172,7 @@ impl Exports {
                 damage = Some((export.shard, why));
                 DataReply::Refused(Refusal::unavailable("a row is damaged".into()))
             }
-            // The router asks for the page again.
+            // Keep the export, since the router will retry the page.
             Ok(Err(EngineError::DamagedValue(key))) => return Ok(refused(known.refusal(&key))),
             Ok(read) => read?.unwrap_or_else(|NotOwned| {
                 DataReply::Refused(Refusal::invalid("the shard of this export does not have that key".into()))
@@ -180,14 +181,14 @@ impl Exports {
         if let DataReply::Done(Answer::Exported(page)) = &mut reply {
             page.stamp = export.stamp;
         }
-        // The router may have asked for this page again while it was read.
+        // Keep the view if the router has requested this page again while it was being read.
         if !has_more(&reply) && export.asked.is_none() {
             self.under_way.remove(&held.number);
         }
         Ok(Served { bytes: bytes_of(&reply), reply: Send::Reply { ticket, reply }, damage })
     }
 
-    /// Gives up all views.
+    /// Releases the views of all exports, and rejects their pending requests.
     pub fn end_all(&mut self, out: &mut StoreReady) {
         for Asked { ticket, .. } in std::mem::take(&mut self.under_way).into_values().filter_map(|export| export.asked)
         {
@@ -198,7 +199,7 @@ impl Exports {
         }
     }
 
-    /// Gives up views that were held for too long.
+    /// Releases views that are idle or too old.
     pub fn tick(&mut self) {
         self.under_way.retain(|_, export| {
             export.view.tick();

@@ -1,4 +1,4 @@
-//! The limits on the size of a request, and on the requests that wait in a store.
+//! Enforces the limits on the size of a request, and on the pending requests of a store.
 
 use super::waiting::WaitingRequests;
 use crate::{
@@ -6,17 +6,19 @@ use crate::{
     wire::{Op, Program, RangeOp, Refusal, TxnOp},
 };
 
-/// A write is short if it has at most this part of the bytes that may wait.
+/// A write counts as small if its size is at most the limit for pending bytes divided by this.
 const SHORT_PART: usize = 1024;
-/// Short writes may take this part more.
+/// Small writes may exceed the limit for pending bytes by that limit divided by this.
 const SPARE_PART: usize = 8;
 
+/// Rejects `op` as overloaded if the store has too many pending requests or bytes.
 pub fn check_load(op: &Op, waiting: &WaitingRequests, config: &StoreConfig) -> Result<(), Refusal> {
     let bytes = waiting.bytes();
-    // The requests that fill the store may wait for just this one, or for a transaction that needs the frozen shard.
+    // Never reject the end of a transaction or an `Absorb`. The pending requests may be waiting for exactly this one,
+    // or for a transaction that needs the frozen shard.
     let is_ending = matches!(op, Op::Txn(op) if op.is_ending())
         || matches!(op, Op::Range(op) if matches!(**op, RangeOp::Absorb { .. }));
-    // Long writes must not keep short ones out.
+    // Give small writes extra room, so that large ones cannot starve them.
     let most = config.requests_bytes_max;
     let most = if op.bytes() <= most / SHORT_PART { most + most / SPARE_PART } else { most };
     if !op.is_read() && !is_ending && bytes > 0 && bytes + op.bytes() > most {
@@ -34,13 +36,14 @@ pub fn check_limits(op: &Op, config: &StoreConfig) -> Result<(), Refusal> {
         return check_transaction(op, config);
     }
     if let Op::Range(op) = op {
-        // The start of a range may lie just behind the longest key.
+        // Check no key length here: a range may start just after a key of the maximum length.
         let is_empty = matches!(&**op, RangeOp::Merge(key) if key.is_empty())
             || matches!(&**op, RangeOp::List { range, .. } | RangeOp::Delete(range) if !range.contains(&range.start));
         return if is_empty { Err(Refusal::invalid("the range or the key is empty".into())) } else { Ok(()) };
     }
     let key_bytes = op.key().len();
-    // A page begins where the last one ended: behind the longest key, or at a key from before the limit was lowered.
+    // Exempt pages from the key limit. A page starts where the last one ended, which may be just after a key of the
+    // maximum length, or at a key from before the limit was lowered.
     let is_page = matches!(op, Op::Scan { .. } | Op::Export { .. });
     if !is_page && !(1..=config.key_bytes_max).contains(&key_bytes) {
         let max = config.key_bytes_max;
@@ -58,7 +61,8 @@ pub fn check_limits(op: &Op, config: &StoreConfig) -> Result<(), Refusal> {
     }
 }
 
-/// The nodes may be configured differently. The end of a transaction is never refused, since its keys are locked.
+/// Checks a transaction's keys and values against this node's limits, since nodes may be configured differently. The
+/// end of a transaction is never rejected, because its keys are locked.
 fn check_transaction(op: &TxnOp, config: &StoreConfig) -> Result<(), Refusal> {
     let primary = if let TxnOp::Lock(take) = op { Some(&take.owner.primary) } else { None };
     let (key_max, value_max) = (config.key_bytes_max, config.value_bytes_max);

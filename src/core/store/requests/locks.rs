@@ -1,12 +1,13 @@
 //! The locked keys of the shards that this store leads, and the requests that wait for them.
 //!
-//! The rows decide whether a key is locked, when a command is applied. The lock table is only the leader's knowledge of
-//! those rows. It lets requests wait in line instead of filling the log, and finds the locks that last too long.
+//! The stored rows are authoritative: they decide at apply time whether a key is locked. The lock table is only the
+//! leader's cache of those rows. It lets requests wait in a queue instead of filling the log, and detects locks that
+//! are held too long.
 //!
 //! Invariants:
-//! - a request that waits here has not happened, and is refused when its time or the leadership is over (asserted);
-//! - requests leave a line by their deadlines, and none passes one that is about to lock the key. So none starves
-//!   (asserted).
+//! - a queued request has had no effect, and is rejected when its deadline passes or leadership is lost (asserted);
+//! - requests leave a queue in deadline order, and none overtakes a request that is about to lock the key, so none
+//!   starves (asserted).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -33,25 +34,26 @@ use crate::{
     wire::{DataReply, LockOwner, LongLock, Op, Refusal, RefusalCause, Take, TxnAnswer, TxnId, TxnOp},
 };
 
-/// A lock that has been known for this long is reported to the node, which looks after its transaction.
+/// The age at which a lock is reported to the node, which then checks whether its transaction is still running.
 const DUE: Duration = Duration::from_millis(200);
-/// It is reported again at this interval.
+/// The interval at which a long-held lock is reported again.
 const AGAIN: Duration = Duration::from_millis(400);
 
-/// A lock on a key, as the leader knows it.
+/// The leader's record of a lock on a key.
 struct KnownLock {
     owner: LockOwner,
     since: Instant,
+    /// When the lock is next reported as overdue.
     due: Instant,
-    /// Whether its release is proposed.
+    /// Whether the release of the lock has been proposed.
     is_ending: bool,
 }
 
-/// The line in front of a key.
+/// The wait queue for one key, and the lock that its requests wait for.
 #[derive(Default)]
 struct Line {
     lock: Option<KnownLock>,
-    /// The request that has left the line to lock the key, until it has its result.
+    /// The dequeued request that is about to lock the key. The queue is blocked until that request has a result.
     passing: Option<Ticket>,
     writes: BTreeMap<(Instant, Ticket), Waiting>,
     reads: Vec<Waiting>,
@@ -66,14 +68,15 @@ impl Line {
         self.passing.is_some() || !self.writes.is_empty() || !self.reads.is_empty()
     }
 
-    /// Whether the next command in the log will find the key free, and passes no other request.
+    /// Returns whether a new write can skip the queue: the lock's release is already proposed, and no other request is
+    /// waiting.
     fn is_opening(&self) -> bool {
         let is_opening = self.lock.as_ref().is_some_and(|lock| lock.is_ending) && !self.has_requests();
         probe!(Transactions, is_opening, "a write follows the release of its key into the log");
         is_opening
     }
 
-    /// Refuses the requests of the transaction `id` for this key.
+    /// Rejects the queued lock requests of transaction `id`.
     fn refuse_own(&mut self, id: TxnId, cx: &mut Context) {
         let is_own = |op: &Op| matches!(op, Op::Txn(op) if matches!(&**op, TxnOp::Lock(take) if take.owner.id == id));
         for (_, request) in self.writes.extract_if(.., |_, request| is_own(&request.op)) {
@@ -86,16 +89,16 @@ impl Line {
     }
 }
 
-/// The leadership under which lines are valid.
+/// The term and epoch version in which a shard's wait queues are valid.
 #[derive(Clone, Copy, PartialEq)]
 struct Leadership {
     term: u64,
-    /// The version of the shard's range.
+    /// The shard's epoch version, which changes with its range.
     version: u64,
 }
 
 impl Leadership {
-    /// `None` unless this store leads `shard`. A frozen shard has no lines either.
+    /// Returns the current leadership, or `None` if this store does not lead `shard` or the shard is frozen.
     fn of(shard: ShardId, replicas: &Replicas) -> Option<Leadership> {
         let group = replicas.group(shard).filter(|group| group.leads())?;
         let machine = group.machine().filter(|own| !own.is_frozen())?;
@@ -103,35 +106,36 @@ impl Leadership {
     }
 }
 
-/// The lines of one shard.
+/// The wait queues of one shard.
 struct Lines {
     of: Leadership,
     by_key: BTreeMap<Bytes, Line>,
 }
 
-/// The known locks and their wait queues (lines), for all shards that this store leads.
+/// The known locks and their wait queues, for all shards that this store leads.
 #[derive(Default)]
 pub struct LockTable {
     shards: BTreeMap<ShardId, Lines>,
-    /// Lines that may move.
+    /// The wait queues whose requests may be able to proceed.
     moving: BTreeSet<(ShardId, Bytes)>,
-    /// Locks to report, if the rows still have them.
+    /// The locks to report as overdue, if their rows still have them.
     due: BTreeSet<(ShardId, Bytes)>,
 }
 
 impl LockTable {
-    /// The number of keys that are locked or waited for.
+    /// Returns the number of keys that are locked or waited for.
     pub fn len(&self) -> usize {
         self.shards.values().map(|lines| lines.by_key.len()).sum()
     }
 
-    /// The requests in all wait queues.
+    /// Returns the requests in all wait queues.
     pub fn requests(&self) -> impl Iterator<Item = &Waiting> {
         let lines = self.shards.values().flat_map(|lines| lines.by_key.values());
         lines.flat_map(|line| line.writes.values().chain(&line.reads))
     }
 
-    /// The keys of `range` that are known to be locked, ascending. No transaction reads the value of its primary lock.
+    /// Returns the keys in `range` that are known to be locked, in ascending order. Primary locks are skipped, since no
+    /// transaction reads their value.
     pub fn locked(&self, shard: ShardId, range: &KeyRange) -> impl Iterator<Item = &Bytes> {
         let is_read = |key: &Bytes, line: &Line| line.lock.as_ref().is_some_and(|lock| lock.owner.primary != *key);
         let from = (Bound::Included(&range.start[..]), Bound::Unbounded);
@@ -146,16 +150,17 @@ impl LockTable {
         self.shards.get_mut(&shard)?.by_key.get_mut(key)
     }
 
-    /// Notes that `key` is not locked any more.
+    /// Records that `key` is no longer locked, and wakes its wait queue.
     fn release(&mut self, shard: ShardId, key: Bytes) {
         let Some(lines) = self.shards.get_mut(&shard) else { return };
-        // The line keeps its own key: this one may be a slice of a whole entry.
+        // Reinsert the queue's own key: the argument may be a slice that keeps a whole log entry in memory.
         if let Some((key, line)) = lines.by_key.remove_entry(&key[..]).filter(|(_, line)| line.has_requests()) {
             lines.by_key.insert(key.clone(), Line { lock: None, ..line });
             self.moving.insert((shard, key));
         }
     }
 
+    /// Returns the wait queue for `key`, and creates it if needed. Returns `None` unless this store leads the key.
     fn line_of(&mut self, shard: ShardId, key: Bytes, cx: &mut Context) -> Option<&mut Line> {
         self.check_lines(shard, cx);
         let of = Leadership::of(shard, cx.replicas)
@@ -164,19 +169,19 @@ impl LockTable {
         Some(lines.by_key.entry(key).or_default())
     }
 
-    /// Notes that `owner` has locked the row of `key`.
+    /// Records that `owner` has locked `key`.
     pub fn learn(&mut self, shard: ShardId, key: Bytes, owner: &LockOwner, cx: &mut Context) {
         let now = cx.now;
         if let Some(line) = self.line_of(shard, key, cx).filter(|line| !line.is_locked_by(Some(owner.id))) {
             line.lock = Some(KnownLock { owner: owner.clone(), since: now, due: now + DUE, is_ending: false });
-            // After a broken connection a retry waits behind its first copy, whose answer no one gets. It would wait
-            // for its own lock. The router sends it again, and then it passes the line.
+            // After a broken connection, a retry may be queued behind its first attempt, whose response is lost, and
+            // would then wait for its own lock. Reject it: the router resends it, and it then bypasses the queue.
             line.refuse_own(owner.id, cx);
         }
     }
 
-    /// The way of a write that is about to be proposed. A lock request that may wait is shortened to end before its
-    /// first key with a line.
+    /// Decides whether a write is proposed, queued behind a lock, or rejected as a conflict. A lock request that may
+    /// wait is truncated before its first key that has a wait queue.
     pub fn way_of(&mut self, request: &mut Waiting, cx: &mut Context) -> Way {
         let Some(lines) = self.shards.get(&request.shard) else { return Way::Free };
         let is_closed = |key: &Bytes, id| {
@@ -216,16 +221,16 @@ impl LockTable {
         closed.map_or(Way::Free, |key| Way::at(&key, request))
     }
 
-    /// The transaction is about to release this key, and waits for it no more.
+    /// Records that transaction `id` is about to release `key`, and rejects its queued lock requests for that key.
     fn leave_line(&mut self, shard: ShardId, key: &[u8], id: TxnId, cx: &mut Context) {
         let Some(line) = self.line(shard, key) else { return };
         line.lock.iter_mut().for_each(|lock| lock.is_ending |= lock.owner.id == id);
         line.refuse_own(id, cx);
     }
 
-    /// A lock is released without a write. If it was overdue, its coordinator may be gone, and each request of that
-    /// node in the line would lock the key for as long again. So they are refused. A living coordinator sends them
-    /// again, and their deadlines give them their old places.
+    /// Rejects the queued lock requests from the node that coordinates `id`, if its overdue lock is released without a
+    /// write. That node may be down, and each of its requests would hold the key for just as long. A live coordinator
+    /// resends them, and their deadlines restore their positions in the queue.
     fn dismiss_coordinator(&mut self, shard: ShardId, key: &[u8], id: TxnId, cx: &mut Context) {
         let is_overdue = |lock: &KnownLock| lock.owner.id == id && cx.now.since(lock.since) >= DUE;
         let Some(line) = self.line(shard, key).filter(|line| line.lock.as_ref().is_some_and(is_overdue)) else {
@@ -237,7 +242,7 @@ impl LockTable {
         }
     }
 
-    /// A request has met a lock of `owner` on `key`. Gives the answer, unless it waits.
+    /// Handles a request that found `key` locked by `owner`. Returns the response, or `None` if the request is queued.
     pub fn meet(&mut self, request: Waiting, key: Bytes, owner: &LockOwner, cx: &mut Context) -> Option<Send> {
         self.learn(request.shard, key.clone(), owner, cx);
         match Way::at(&key, &request) {
@@ -249,7 +254,8 @@ impl LockTable {
         }
     }
 
-    /// Gives the refusal if this store does not lead the key.
+    /// Adds a request to the wait queue of `key`. Returns a rejection if this store does not lead the key, or if the
+    /// request's deadline is too close.
     pub fn wait_in_line(&mut self, request: Waiting, key: Bytes, cx: &mut Context) -> Option<Send> {
         let (ticket, shard) = (request.ticket, request.shard);
         if self.line_of(shard, key.clone(), cx).is_none() {
@@ -259,7 +265,8 @@ impl LockTable {
                 reply: DataReply::Refused(cx.replicas.refusal_of(shard, Refused::NotLeader)),
             });
         }
-        // A tick would refuse it too late, and its sender could not know that it did not happen.
+        // Reject now if the next tick would be too late: the sender would time out without knowing that the write had
+        // no effect.
         if !request.op.may_repeat() && request.until < next_refusals(cx) {
             return Some(Send::Reply { ticket, reply: DataReply::Refused(RefusalCause::Locked.into()) });
         }
@@ -277,7 +284,7 @@ impl LockTable {
         None
     }
 
-    /// The proposal of `request` has a result. The line that it has left may move again.
+    /// Unblocks the wait queue that `request` came from, because its proposal has a result.
     #[inline]
     pub fn wake_line_of(&mut self, request: &Waiting) {
         let Turn::After(key) = &request.turn else { return };
@@ -287,7 +294,7 @@ impl LockTable {
         }
     }
 
-    /// Learns from the result of a transaction's request.
+    /// Updates the lock table with the locks that an applied transaction command took or released.
     pub fn learn_transacted(&mut self, request: &Waiting, answer: &TxnAnswer, released: Vec<Bytes>, cx: &mut Context) {
         let shard = request.shard;
         if let (Op::Txn(op), TxnAnswer::Seen(seen)) = (&request.op, answer)
@@ -304,7 +311,8 @@ impl LockTable {
         released.into_iter().for_each(|key| self.release(shard, key));
     }
 
-    /// Refuses the requests that wait for keys which this store leads no more.
+    /// Rejects the requests that wait for keys which this store no longer leads, after an election, a split or a
+    /// freeze.
     pub fn check_lines(&mut self, shard: ShardId, cx: &mut Context) {
         let Some(of) = self.shards.get(&shard).map(|lines| lines.of) else { return };
         let led = Leadership::of(shard, cx.replicas);
@@ -322,7 +330,8 @@ impl LockTable {
         }
     }
 
-    /// Refuses requests while their senders still wait, and finds the locks that are due.
+    /// Rejects queued requests shortly before their deadlines, while their senders are still waiting, and marks overdue
+    /// locks for reporting.
     pub fn tick(&mut self, cx: &mut Context) {
         self.shards.keys().copied().collect::<Vec<_>>().into_iter().for_each(|shard| self.check_lines(shard, cx));
         self.shards.retain(|_, lines| !lines.by_key.is_empty());
@@ -349,7 +358,7 @@ impl LockTable {
         );
     }
 
-    /// The next line that may move. Its reads leave it all at once, and are to be begun again.
+    /// Returns the next wait queue that may proceed, with all of its reads, which the caller must restart.
     pub fn next_moving(&mut self, cx: &mut Context) -> Option<(ShardId, Bytes, Vec<Waiting>)> {
         while let Some((shard, key)) = self.moving.pop_first() {
             self.check_lines(shard, cx);
@@ -360,7 +369,7 @@ impl LockTable {
         None
     }
 
-    /// Takes the write with the earliest deadline out of the line, if the key is free. Drops a line without writes.
+    /// Dequeues the write with the earliest deadline, if the key is free. Drops the queue if it has no writes left.
     pub fn next_write(&mut self, shard: ShardId, key: &Bytes) -> Option<Waiting> {
         let line = self.line(shard, key).filter(|line| line.lock.is_none() && line.passing.is_none())?;
         let Some((_, write)) = line.writes.pop_first() else {
@@ -374,7 +383,8 @@ impl LockTable {
         Some(Waiting { turn: Turn::After(key.clone()), ..write })
     }
 
-    /// The write from [`Self::next_write`] is proposed and will lock the key. The line waits for its result.
+    /// Blocks the wait queue until the write from [`Self::next_write`], which was proposed and will lock the key, has a
+    /// result.
     pub fn stop_line_behind(&mut self, shard: ShardId, key: &[u8], ticket: Ticket) {
         if let Some(line) = self.line(shard, key) {
             assert!(line.passing.is_none(), "{shard}: two requests have left a line to lock one key");
@@ -382,7 +392,7 @@ impl LockTable {
         }
     }
 
-    /// Gives the reports of the due locks that `view` still has. Adds shards with a damaged row to `broken`.
+    /// Returns reports for the overdue locks that still exist in `view`. Adds shards with a corrupt row to `broken`.
     pub fn take_overdue(
         &mut self,
         view: &View,
@@ -401,7 +411,7 @@ impl LockTable {
             let (owner, age) = (lock.owner.clone(), now.since(lock.since));
             match ShardView::new(view, shard).row(&key) {
                 Err(EngineError::Damaged(why)) => broken.push((shard, why)),
-                // The lock is due again soon.
+                // Skip a corrupt value: the lock will soon be checked again.
                 Err(EngineError::DamagedValue(_)) => {}
                 Err(error) => return Err(error),
                 Ok(Ok(row)) if row.lock().is_some_and(|lock| lock.owner == owner) => {
@@ -444,23 +454,25 @@ impl Feature for LockTable {
     }
 }
 
-/// The way of a new write past the lines.
+/// What happens to a new write after it is checked against the lock table.
 pub enum Way {
-    /// It is proposed.
+    /// The write is proposed.
     Free,
-    /// It waits for this key.
+    /// The write waits in the queue of this key.
     Wait(Bytes),
-    /// It is answered with [`TxnAnswer::Conflict`].
+    /// The write is rejected with [`TxnAnswer::Conflict`].
     Conflict,
 }
 
 impl Way {
-    /// The way of a request that has met a lock on `key`. A program waits once: its other keys may be locked by then.
+    /// Decides whether a request that found `key` locked waits or conflicts. A program waits only once, since its other
+    /// keys may be locked by then.
     fn at(key: &Bytes, request: &Waiting) -> Way {
         let waits = match &request.op {
             Op::Txn(op) => match &**op {
                 TxnOp::Lock(take) => take.waits,
-                // Its transaction may have locked later keys, so it could wait for a transaction that waits for it.
+                // A commit never waits: its transaction may already hold locks on later keys, so waiting could
+                // deadlock.
                 TxnOp::Commit(..) => false,
                 _ => request.turn == Turn::First,
             },
@@ -470,12 +482,13 @@ impl Way {
     }
 }
 
-/// A request is refused if its sender gives up before this time.
+/// Returns the cutoff for queued requests. Those with an earlier deadline are rejected now, since the next tick could
+/// be too late.
 fn next_refusals(cx: &Context) -> Instant {
     cx.now + 2 * cx.config.group.tick
 }
 
-/// Refuses a request that has waited in a line.
+/// Rejects a request that was removed from a wait queue.
 fn refuse(request: Waiting, refusal: Refusal, cx: &mut Context) {
     cx.waiting.take_back(&request);
     cx.out.reply(request.ticket, DataReply::Refused(refusal));

@@ -1,4 +1,5 @@
-//! Requests: each is proposed, read, or refused with the routes that the router lacks. And their answers.
+//! Handles data requests and builds their responses. A request is proposed, served as a read, or rejected, with updated
+//! routes if the router's are stale.
 
 pub mod cuts;
 mod drive;
@@ -38,7 +39,7 @@ use crate::{
     },
 };
 
-/// Routes in one refusal.
+/// The maximum number of routes returned in one stale-epoch rejection.
 const ROUTES_MAX: Threshold<usize> = threshold!("routes-in-refusal", 64);
 
 impl Store {
@@ -75,7 +76,7 @@ impl Store {
         }
         check_limits(&op, &self.config)?;
         planted!(ResumeLostExport, let op = {
-            // A later page whose view is lost becomes the first page of another export.
+            // If the view for a later page is lost, treat the request as the first page of a new export.
             let mut op = op;
             if let Op::Export { view, .. } = &mut op {
                 *view = view.filter(|held| self.features.exports.has(*held, &context!(self)));
@@ -124,7 +125,8 @@ impl Store {
         if let Some(key) = group.stalled_at() {
             return Err(self.damage.refusal(key));
         }
-        // A follower names its leader instead, which may have space and a sound value.
+        // Only a leader rejects for a full disk or a corrupt value. A follower redirects to its leader, which may have
+        // neither problem.
         if group.leads() {
             self.check_disk_space(&op, here)?;
             self.damage.check(&op)?;
@@ -160,9 +162,9 @@ impl Store {
         taken.map_err(|refused| self.replicas.refusal_of(shard, refused))
     }
 
-    /// The routes for a request with a stale route: the shard that it named, the shard of its key, and all between
-    /// them, which came from the same splits. Shards that the batch under way creates are included, since only the
-    /// stores of their parent know of them yet.
+    /// Returns the routes to send back for a request with a stale route: the shard that it addressed, the shard that
+    /// owns its key, and all shards in between, which came from the same splits. Shards that the current batch creates
+    /// are included, since only the stores of their parent know of them yet.
     fn routes_between(&self, named: Option<&Shard>, key: &[u8]) -> Vec<ShardRoute> {
         let mut range = KeyRange::of_key(key);
         if let Some(named) = named.filter(|named| *named.range.start < *key) {
@@ -173,7 +175,7 @@ impl Store {
         shards[last..].iter().filter_map(|shard| self.replicas.route(*shard, self.id)).collect()
     }
 
-    /// Proposes a write or a step of a transaction, unless it has to wait.
+    /// Proposes a write or a transaction step, unless it has to wait for a lock or for a consistent snapshot.
     fn begin_write(&mut self, mut request: Waiting, epoch_version: u64) -> Result<(), Refused> {
         if self.features.cuts.is_paused() {
             self.features.cuts.pause_write(request, &mut self.waiting);
@@ -219,7 +221,7 @@ impl Store {
                 return Ok(());
             }
         });
-        // The group has encoded the command, so the request waits without a copy.
+        // The group has encoded the command, so move it back into the pending request instead of cloning it.
         let op = match command {
             Command::Write(write, _) => Op::Write(write),
             Command::Txn(op, _) => Op::Txn(op),
@@ -230,7 +232,7 @@ impl Store {
         Ok(())
     }
 
-    /// The time in the command of `op`; zero if it needs none.
+    /// Returns the shard time to put into the command for `op`, or zero if it needs none.
     fn time_for(&mut self, shard: ShardId, op: &Op) -> Result<u64, Refused> {
         if self.features.ttls.needs_time(shard, op) { self.time_for_proposal(shard) } else { Ok(0) }
     }
@@ -239,7 +241,7 @@ impl Store {
         let (shard, op) = (request.shard, &request.op);
         let token = self.tokens.issue();
         let may_ask_leader = op.followers_answer_since().is_some_and(|since| self.cluster_version >= since);
-        // The read would wait until the installation ends.
+        // Do not serve follower or local reads during a snapshot installation: they would block until it ends.
         let is_active = self.replicas.active(shard).is_some();
         let may_ask_leader = may_ask_leader && is_active;
         let is_local = request.turn == Turn::Local && is_active;
@@ -260,6 +262,7 @@ impl Store {
         Ok(())
     }
 
+    /// Fails the pending request with `token`. A read is rejected as unavailable, and a write gets an unknown outcome.
     pub(super) fn answer_unknown(&mut self, token: u64, why: &str) {
         if let Some(waiting) = self.waiting.remove(token) {
             let reply = if waiting.op.is_read() {
@@ -271,7 +274,7 @@ impl Store {
         }
     }
 
-    /// The answer to a proposal that has a result.
+    /// Handles the outcome of a proposal, and returns the response if a request is waiting for it.
     pub(super) fn answer_outcome(&mut self, token: u64, outcome: Outcome<Reply>) -> Option<Send> {
         self.is_sweep_due |= matches!(outcome, Outcome::Applied(Reply::Deleted { .. }));
         let Some(request) = self.waiting.remove(token) else {
@@ -282,7 +285,7 @@ impl Store {
                 Proposer::Split => self.features.splits.outcome(shard, token, &outcome, &mut context!(self)),
                 Proposer::Freeze => self.features.merges.outcome(shard, token, &outcome, &mut context!(self)),
                 Proposer::Sweep => self.is_sweep_due |= matches!(outcome, Outcome::Applied(_)),
-                // A shard that is still unconfirmed proposes again at a later tick.
+                // Nothing to do: if the merge is still unconfirmed, the shard proposes again on a later tick.
                 Proposer::ConfirmMerge => {}
             }
             return None;
@@ -341,7 +344,7 @@ impl Store {
         Some(Send::Reply { ticket, reply })
     }
 
-    /// Tells a transaction that has seen keys of `shard` the time for its scripts.
+    /// Adds the shard's Unix time to a response with keys that a transaction has read, for use by its scripts.
     fn add_unix_time(&mut self, shard: ShardId, answer: &mut TxnAnswer) {
         if self.cluster_version >= ClusterVersion::SAFE_DEFAULTS && matches!(answer, TxnAnswer::Seen(_)) {
             let unix_time = self.features.ttls.wall_time(shard, &context!(self));
@@ -351,14 +354,15 @@ impl Store {
         }
     }
 
-    /// Answers a read from `rows`.
+    /// Serves a confirmed read from `rows`. Returns `None` if there is nothing to send yet. `is_as_in_view` says that
+    /// the replica's state machine matches the view.
     pub(super) fn answer_read(
         &mut self,
         token: u64,
         rows: &ShardView,
         is_as_in_view: bool,
     ) -> Result<Option<Send>, EngineError> {
-        // On an error the request goes on waiting: it is answered when the replica is quarantined.
+        // On an error the request stays pending, and is failed when the replica is quarantined.
         let Some(request @ Waiting { ticket, shard, op, turn, .. }) = self.waiting.get(token) else {
             return Ok(self.features.cuts.confirm_piece(token, true));
         };
@@ -368,8 +372,8 @@ impl Store {
             let why = "too many bytes are being read at once (limits.memory-max)".into();
             return Ok(Some(Send::Reply { ticket, reply: DataReply::Refused(Refusal::overloaded(why)) }));
         }
-        // A read that panics changed nothing, so the replica goes on. The request is refused for good: another store
-        // would panic over it as well.
+        // A read that panics has changed nothing, so the replica keeps running. The request is rejected permanently,
+        // since it would panic on another store too.
         let leader_time = || self.waiting.leader_time(token);
         let is_disk_full = self.has_no_space_for_entries();
         let times = self.features.ttls.read_times(request, leader_time, is_disk_full, &self.replicas, self.now);
@@ -392,7 +396,7 @@ impl Store {
         let reader = Reader { replicas: &self.replicas, has_no_changes: &has_no_changes, shard, held, times, waited };
         let own = self.replicas.group(shard).filter(|_| is_as_in_view).and_then(Group::applied_machine);
         let known = own.map(|(applied, machine)| rows.with_machine(applied, machine)).transpose()?;
-        // After two prefetches a read waits, since the caches may be too small for a long page.
+        // After two prefetches, block on the disk: the caches may be too small to hold a long page.
         let may_wait = !self.readers.is_enabled() || self.waiting.prefetches(token) >= 2;
         let patience = if may_wait { Patience::Waits } else { Patience::Fails };
         let read = contained(|| patience.run(|| read(known.as_ref().unwrap_or(rows), op, &reader)))
@@ -450,7 +454,7 @@ impl Store {
         Ok(Some(Send::Reply { ticket, reply }))
     }
 
-    /// The answer to a read that raft refused.
+    /// Removes a pending read that this replica cannot serve, and returns its rejection.
     pub(super) fn answer_refused_read(&mut self, token: u64) -> Option<Send> {
         let Some(Waiting { ticket, shard, .. }) = self.waiting.remove(token) else {
             return self.features.cuts.confirm_piece(token, false);

@@ -1,4 +1,5 @@
-//! Reads the pages of cuts and exports. They depend only on a pinned view, so any thread can read them.
+//! Reads the pages of consistent snapshots and exports. A page depends only on a pinned view, so any thread can read
+//! it.
 
 use bytes::Bytes;
 
@@ -12,18 +13,18 @@ use crate::{
     wire::{CutId, CutPage, CutReply, CutRow, CutStep, DataReply, HeldView, ScanDetail},
 };
 
-/// Rows with a lock, a TTL or a write id among which one page looks for locks.
+/// The maximum number of rows with a lock, a TTL or a write id that one page examines when it searches for locks.
 const FLAGGED_ROWS_MAX: Threshold<usize> = threshold!("cut-lock-search-rows", 4096);
 
-/// The result of a read, or the text of its panic.
+/// The result of a read, or the panic message if it panicked.
 type Contained<T> = Result<Result<T, EngineError>, String>;
 
-/// A request for a page or a primary lock in a cut.
+/// A job that reads a page or a primary lock from a consistent snapshot.
 pub struct CutPageJob {
     pub(super) ticket: Ticket,
     pub(super) cut: CutId,
     pub(super) shard: ShardId,
-    /// The time of the shard in the view.
+    /// The shard time in the view, in milliseconds.
     pub(super) time: u64,
     pub(super) step: CutStep,
     pub(super) view: View,
@@ -34,7 +35,7 @@ pub struct CutPageRead {
     pub(super) cut: CutId,
     pub(super) shard: ShardId,
     pub(super) reply: Contained<CutReply>,
-    /// Of the rows in the reply.
+    /// The size of the rows in the reply, in bytes.
     pub(super) bytes: u64,
 }
 
@@ -51,7 +52,8 @@ impl CutPageJob {
     }
 }
 
-/// Reads a page or a primary lock of a piece whose shard had this time, and counts its bytes.
+/// Reads a page or a primary lock from one shard of a consistent snapshot, and reports its size in `bytes`. `time` is
+/// the shard time in the view.
 fn read_step(shard: &ShardView, time: u64, step: &CutStep, bytes: &mut usize) -> Result<CutReply, EngineError> {
     let reply = match step {
         CutStep::Effects(owner) => shard.row(&owner.primary)?.map(|row| {
@@ -100,7 +102,8 @@ fn read_step(shard: &ShardView, time: u64, step: &CutStep, bytes: &mut usize) ->
     Ok(reply.unwrap_or(CutReply::Over))
 }
 
-/// `None` if the key is missing, and no transaction may write it. Adds the length of the row to `bytes`.
+/// Converts a row for a snapshot page, and adds its size to `bytes`. Returns `None` if the key has neither a value nor
+/// a write lock.
 fn cut_row(key: &Bytes, row: Guarded, time: u64, bytes: &mut usize) -> Option<CutRow> {
     let Pinned { content, writer } = row.pinned();
     if content.is_none() && writer.is_none() {
@@ -111,14 +114,14 @@ fn cut_row(key: &Bytes, row: Guarded, time: u64, bytes: &mut usize) -> Option<Cu
     Some(CutRow { key: key.clone(), content: content.map(|found| (found.value, found.millis_left)), writer })
 }
 
-/// A request for a later page of an export.
+/// A job that reads a page of an export, other than the first.
 pub struct ExportPageJob {
     pub(super) ticket: Ticket,
     pub(super) held: HeldView,
     pub(super) shard: ShardId,
     pub(super) from: Bytes,
     pub(super) bytes_max: u32,
-    /// The time of the shard in the view, if the pages have TTLs.
+    /// The shard time in the view, if the pages include TTLs.
     pub(super) time: Option<u64>,
     pub(super) view: View,
 }

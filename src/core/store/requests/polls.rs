@@ -1,12 +1,13 @@
-//! Answers polls for the changes of keys, from the histories. A poll without news waits for the turns of its shards.
+//! Serves the long polls of watches from the replicas' change histories. A poll without changes waits, and is checked
+//! again after each turn of its shards.
 //!
 //! Invariants:
-//! - a replica answers only for its own keys, since the revisions of different shards do not compare (asserted);
-//! - a frozen replica hands out its last changes, and never says that there are none: its keys change in another shard
-//!   (asserted);
-//! - a poll wakes no group and reads no row (by construction);
-//! - a poll that waits follows the revisions of its shards, so the loss of changes of other keys does not concern it
-//!   (check W).
+//! - a replica responds only for its own keys, since revisions of different shards are not comparable (asserted);
+//! - a frozen replica returns its last changes, but never reports that there are none, because its keys may change in
+//!   another shard (asserted);
+//! - a poll wakes no raft group and reads no row (by construction);
+//! - a waiting poll advances with the revisions of its shards, so it is unaffected when changes of other keys are
+//!   evicted from the history (check W).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,40 +30,41 @@ use crate::{
     wire::{Changed, News, Poll, Polled},
 };
 
-/// Polls that wait at once.
+/// The maximum number of waiting polls in a store.
 const WAITING_MAX: usize = 4096;
-/// Parts of the spans of one poll.
+/// The maximum number of per-shard parts into which the spans of one poll may divide.
 const PARTS_MAX: usize = 4 * Poll::SPANS_MAX;
-/// The longest time that a poll waits.
+/// The maximum time that a poll waits for changes.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// The keys of a span that one replica has.
+/// The part of a polled span that lies within one shard.
 struct Part {
     shard: ShardId,
-    /// The version of the shard's range.
+    /// The shard's epoch version when the poll arrived.
     version: u64,
+    /// The index of the span in the poll request.
     span: u32,
     range: KeyRange,
-    /// The revision of the span.
+    /// The revision after which the poll requests changes.
     asked: u64,
-    /// These keys have not changed between that one and this one.
+    /// The revision up to which these keys are known to be unchanged since `asked`.
     seen: u64,
 }
 
 struct Waiting {
-    /// Ascending by shard.
+    /// The parts of the poll's spans, sorted by shard.
     parts: Vec<Part>,
     until: Instant,
     bytes_max: usize,
     asks_followers: bool,
 }
 
-/// The polls that wait.
+/// The watch polls that are waiting for changes.
 #[derive(Default)]
 pub struct Polls {
     by_ticket: BTreeMap<Ticket, Waiting>,
     by_shard: BTreeSet<(ShardId, Ticket)>,
-    /// Shards with polls that may have news.
+    /// The shards whose waiting polls must be checked for new changes.
     stirred: BTreeSet<ShardId>,
 }
 
@@ -75,7 +77,7 @@ impl Polls {
         self.by_ticket.iter().flat_map(|(ticket, poll)| poll.parts.iter().map(|part| (*ticket, part)))
     }
 
-    /// The replica of `shard` has had a turn, or is gone.
+    /// Schedules a check of the polls on `shard`, because its replica has had a turn or was removed.
     #[inline]
     pub fn stir(&mut self, shard: ShardId) {
         if !self.by_shard.is_empty() && self.of(shard).next().is_some() {
@@ -83,7 +85,7 @@ impl Polls {
         }
     }
 
-    /// Answers a poll, or keeps it until there is news.
+    /// Responds to a poll immediately, or keeps it until its keys change or its wait time expires.
     pub fn poll(&mut self, ticket: Ticket, poll: Poll, sources: &Sources, cx: &mut Context) {
         let Poll { spans, wait, bytes_max, asks_followers } = poll;
         let mut reply = |polled| cx.out.send_before_commit.push(Send::Polled { ticket, polled });
@@ -105,7 +107,7 @@ impl Polls {
                     continue;
                 };
                 if machine.is_frozen() && asked.revision >= machine.revision() {
-                    // The route of this shard would send the next poll here again.
+                    // Omit the route: the frozen shard's own route would send the next poll here again.
                     unknown.push(Polled { span, range, news: News::Elsewhere(None) });
                     continue;
                 }
@@ -146,7 +148,7 @@ impl Polls {
         out.send_before_commit.push(Send::Polled { ticket, polled: Ok(sources.news_for(poll)) });
     }
 
-    /// Answers the polls that have news.
+    /// Responds to the waiting polls whose keys have changed.
     pub fn work(&mut self, sources: &Sources, out: &mut StoreReady) {
         while let Some(shard) = self.stirred.pop_first() {
             for ticket in self.of(shard).collect::<Vec<_>>() {
@@ -161,7 +163,7 @@ impl Polls {
         }
     }
 
-    /// Answers the polls whose time is over.
+    /// Responds to the polls whose wait time has expired.
     pub fn tick(&mut self, now: Instant, sources: &Sources, out: &mut StoreReady) {
         let over: Vec<_> = self.by_ticket.extract_if(.., |_, poll| poll.until <= now).collect();
         over.into_iter().for_each(|(ticket, poll)| self.answer(ticket, poll, sources, out));
@@ -196,11 +198,11 @@ impl Feature for Polls {
     }
 }
 
-/// The replicas and histories from which polls are answered.
+/// The replicas and change histories from which polls are served.
 pub struct Sources<'a> {
     replicas: &'a Replicas,
     histories: &'a Histories,
-    /// A number that changes with the store's traffic. It picks the part of a poll that is served first.
+    /// A number that varies with the store's traffic, and selects which part of a poll is served first.
     rotation: u64,
 }
 
@@ -209,13 +211,14 @@ impl<'a> Sources<'a> {
         Sources { replicas, histories, rotation }
     }
 
-    /// The machine and the history of a replica that may answer.
+    /// Returns the state machine and change history of `shard`, if this replica may serve the poll.
     fn source(&self, shard: ShardId, asks_followers: bool) -> Option<(&KvMachine, &History)> {
         let group = self.replicas.active(shard).filter(|group| asks_followers || group.leads())?;
         group.machine().zip(self.histories.get(shard))
     }
 
-    /// The source of a part, as long as it has the same keys and all their changes.
+    /// Returns the state machine and change history for `part`, if the shard's range is unchanged and its history is
+    /// still complete.
     fn source_of(&self, part: &Part, asks_followers: bool) -> Option<(&KvMachine, &History)> {
         self.source(part.shard, asks_followers).filter(|(machine, history)| {
             let is_known = |(_, is_known): &(KeyRange, bool)| *is_known;
@@ -227,7 +230,8 @@ impl<'a> Sources<'a> {
         self.histories.get(part.shard).is_some_and(|history| history.after(&part.range, part.seen).next().is_some())
     }
 
-    /// Moves a part on to the revision of its shard. False if it has news, or has to be asked anew.
+    /// Advances `part` to its shard's current revision. Returns false if it has changes, or if the watcher must poll
+    /// again.
     fn follow(&self, part: &mut Part, asks_followers: bool) -> bool {
         let Some((machine, history)) = self.source_of(part, asks_followers) else { return false };
         let is_same = history.after(&part.range, part.seen).next().is_none();
@@ -237,9 +241,10 @@ impl<'a> Sources<'a> {
         is_same && !machine.is_frozen()
     }
 
-    /// The news for all parts. A part that has lost its source gets none: the next poll learns the reason.
+    /// Collects the changes for all parts of a poll. A part that this replica can no longer serve gets no changes, and
+    /// the next poll learns the reason.
     fn news_for(&self, Waiting { mut parts, bytes_max, asks_followers, .. }: Waiting) -> Vec<Polled> {
-        // Each part in turn is the first one, so that a busy shard does not keep the others from their share.
+        // Rotate which part goes first, so that a busy shard cannot use up the byte budget of the others.
         let first = self.rotation as usize % parts.len().max(1);
         parts.rotate_left(first);
         let (mut polled, mut bytes) = (Vec::new(), 0);

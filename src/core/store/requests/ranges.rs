@@ -1,6 +1,6 @@
-//! Deletions of ranges, and the sweeps of their rows, in the shards that this store leads.
+//! Proposes range deletions, and the sweeps that remove their rows, in the shards that this store leads.
 //!
-//! Invariant: a deletion ends before the first key that is locked, or that a command before it in the log may lock
+//! Invariant: a deletion ends before the first key that is locked, or that an earlier command in the log may lock
 //! (asserted, story `the_deletion_of_a_range_ends_before_a_locked_key`).
 
 use bytes::Bytes;
@@ -18,12 +18,13 @@ use crate::{
     wire::{Op, RangeAnswer, RangeOp, TxnOp},
 };
 
-/// Shards that sweep at once. A turn may apply a slice of each, while other requests wait.
+/// The maximum number of shards that sweep concurrently. One turn may apply a batch for each, which delays other
+/// requests.
 const SWEEPS_MAX: Threshold<usize> = threshold!("sweeps", 2);
 
 /// The part of a range that one command may delete.
 enum Deletable {
-    /// The keys from its start on, as far as the shard has them.
+    /// This prefix of the range can be deleted, as far as it lies within the shard.
     Range(KeyRange),
     /// No key can be deleted, since the first key of the range is locked.
     Locked,
@@ -32,13 +33,15 @@ enum Deletable {
 }
 
 impl Store {
-    /// Whether `shard` begins at `key`, and an administrator's split would make that boundary stay.
+    /// Returns whether this store leads `shard`, and `key` is its start key and not pinned yet. An administrator's
+    /// split at that key then pins the boundary.
     pub(super) fn may_pin(&self, shard: ShardId, key: &[u8]) -> bool {
         let machine = self.replicas.led_machine(shard);
         machine.is_some_and(|machine| machine.shard().range.start == key && !machine.is_pinned())
     }
 
-    /// Proposes a deletion, the merge of a frozen shard, a new generation, or a split at a boundary that exists.
+    /// Proposes a range deletion, the merge of a frozen shard, a new version generation, or the pinning of an existing
+    /// boundary.
     pub(super) fn propose_range(&mut self, request: Waiting, epoch_version: u64) -> Result<(), Refused> {
         let (ticket, shard) = (request.ticket, request.shard);
         self.replicas.led_machine(shard).ok_or(Refused::NotLeader)?;
@@ -93,14 +96,15 @@ impl Store {
         }
     }
 
-    /// After a turn: the next sweeps follow those that are done.
+    /// Proposes the next sweeps after a turn in which a sweep or a range deletion was applied.
     pub(in crate::store) fn go_on_sweeping(&mut self) {
         if !self.copying.is_paused() && std::mem::take(&mut self.is_sweep_due) {
             self.sweep();
         }
     }
 
-    /// Proposes the next sweeps, unless the store has other things to do.
+    /// Proposes sweeps for shards with range tombstones, unless background copying or writes are paused, or the disk is
+    /// full.
     pub(in crate::store) fn sweep(&mut self) {
         if self.copying.is_paused() || self.features.cuts.is_paused() || self.has_no_space_for_entries() {
             return;
@@ -116,7 +120,7 @@ impl Store {
     }
 }
 
-/// The answer to a deletion whose keys before `end` are deleted.
+/// Builds the response to a range deletion that has deleted the keys before `end`.
 pub(super) fn deleted(op: &Op, end: Bytes, is_at_boundary: bool) -> RangeAnswer {
     let is_all = matches!(op, Op::Range(op) if matches!(&**op, RangeOp::Delete(range) if *range.end == *end));
     match (is_all, is_at_boundary) {

@@ -16,34 +16,34 @@ use crate::{
     },
 };
 
-/// Bytes of rows in one page of a scan or an export.
+/// The maximum bytes of rows in one page of a scan or an export.
 pub(in crate::store) const SCAN_BYTES_MAX: Threshold<usize> = threshold!("store-page-bytes", 4 << 20);
 
-/// The times of a shard for a read. The default is for a shard without TTLs.
+/// The shard times that a read needs to evaluate TTLs. The default is for a shard without TTLs.
 #[derive(Clone, Copy, Default)]
 pub struct Times {
-    /// The leader's, at a moment during the read. A follower may lack it.
+    /// The leader's shard time at some moment during the read. `None` if a follower does not know it.
     pub now: Option<u64>,
-    /// The read must not answer with a value that expires before this one.
+    /// The read must not return a value that expires before this shard time.
     pub overdue: u64,
-    /// An export may pin only a view whose log has reached this time.
+    /// An export may pin a view only if the shard's log has reached this time.
     pub logged_min: u64,
 }
 
-/// The facts of a read beside its view.
+/// The context that a read needs in addition to its view.
 pub struct Reader<'a> {
     pub replicas: &'a Replicas,
-    /// Whether the history of the replica proves that these keys have not changed.
+    /// Returns whether the replica's change history proves that the keys of a span are unchanged.
     pub has_no_changes: &'a dyn Fn(&Span) -> bool,
     pub shard: ShardId,
-    /// The view that an export names if it goes on.
+    /// The view id that an export returns to its client if it has more pages.
     pub held: HeldView,
     pub times: Times,
-    /// The transaction that the read has waited for.
+    /// The transaction whose lock the read has already waited for, if any.
     pub waited: Option<TxnId>,
 }
 
-/// The rows and bytes that a page may have, if its request asks for these.
+/// Returns the row and byte limits of a page: the requested ones, with the bytes capped at [`SCAN_BYTES_MAX`].
 pub(super) fn page_limits(rows_max: u32, bytes_max: u32) -> (usize, usize) {
     (rows_max as usize, (bytes_max as usize).min(SCAN_BYTES_MAX.get()))
 }
@@ -96,8 +96,9 @@ pub fn read(shard: &ShardView, op: &Op, reader: &Reader) -> Result<Result<DataRe
     })
 }
 
-/// The history is that of the replica's newest state, which may be ahead of the view. If a split has taken keys away
-/// since then, their changes have gone with them.
+/// Returns whether the change history proves that `span` is unchanged. The history belongs to the replica's latest
+/// state, which may be ahead of the view. If a split has since moved keys away, their history has moved too, and
+/// nothing is proven.
 fn has_no_changes(span: &Span, reader: &Reader) -> bool {
     let has_keys = reader.replicas.descriptor(reader.shard).is_some_and(|newest| newest.range.covers(&span.range));
     has_keys && (reader.has_no_changes)(span)
@@ -119,7 +120,8 @@ fn read_key(shard: &ShardView, read: &Read, reader: &Reader) -> Result<Result<Da
     let millis_left = match (expiry, times.now) {
         (None, _) => None,
         (Some(_), None) => return Ok(Err(Unread::NoTime)),
-        // A follower may have applied a write that began this TTL after the leader's time was taken.
+        // Use the later time: a follower may have applied the write that set this TTL after the leader's time was
+        // sampled.
         (Some(expiry), Some(now)) => Some(expiry.saturating_sub(now.max(shard.time()?)).max(1)),
     };
     let found = found.map(|Content { version, value, .. }| {
@@ -129,8 +131,8 @@ fn read_key(shard: &ShardView, read: &Read, reader: &Reader) -> Result<Result<Da
     Ok(Ok(DataReply::Done(Answer::Found(found, read.detail))))
 }
 
-/// A page of the shard's rows in `view`. If there are more, it names `held`. With the `time` that the shard had in that
-/// view, the page has the TTLs too.
+/// Reads one page of an export from `shard`. If there are more rows, the page refers to the view `held`. If `time`, the
+/// shard time in that view, is given, the page includes the remaining TTLs.
 pub fn read_page(
     shard: &ShardView,
     from: &Bytes,
@@ -147,7 +149,7 @@ pub fn read_page(
     }))
 }
 
-/// Bytes of the rows in the answer to a read.
+/// Returns the bytes of row data in the response to a read.
 pub fn bytes_of(reply: &DataReply) -> u64 {
     match reply {
         DataReply::Done(Answer::Found(Some(found), _)) => found.value.len() as u64,

@@ -1,8 +1,8 @@
-//! Hands long scans to the node, which reads them beside the store's turns. The read index is confirmed by then, and a
-//! view never changes, so the page is the same on any thread.
+//! Hands long scans to the node, which reads them outside the store's turns. The read index is already confirmed and
+//! views are immutable, so any thread reads the same page.
 //!
-//! Invariant: only a plain page is answered in this way. A scan that meets a lock, an expired key or damage returns to
-//! the store as a new request, and is then read in a turn (check L).
+//! Invariant: a detached scan returns only a page that needs nothing but the view. A scan that finds a lock, an expired
+//! key or corruption goes back to the store as a new request, and is then read in a turn (check L).
 
 use super::{
     read::{SCAN_BYTES_MAX, Times, page_limits},
@@ -18,19 +18,21 @@ use crate::{
     wire::{Answer, DataRequest, Op},
 };
 
-/// A page of fewer rows takes less time than another task costs.
+/// The minimum row limit at which a scan is detached. Reading a smaller page costs less than handing it to another
+/// task.
 const ROWS_MIN: Threshold<u32> = threshold!("detached-scan-rows", 16);
-/// While any view is held, each commit adds a memtable layer, and every read looks into all of them. With more layers
-/// than these the store reads its scans itself, so that the views end and the layers are joined.
+/// The maximum number of memtable layers at which scans are still detached. While any view is held, each commit adds a
+/// layer, and every read searches all layers. Above this limit the store runs scans itself, so that views are released
+/// and the layers can be merged.
 const LAYERS_MAX: usize = 8;
 
 impl DetachedScan {
-    /// Bytes of the longest page, apart from its last row.
+    /// Returns the maximum size of a page in bytes, excluding its last row.
     pub fn bytes_max() -> u64 {
         SCAN_BYTES_MAX.get() as u64
     }
 
-    /// Reads the page.
+    /// Reads the scan's page from its view.
     pub fn read(&self, patience: Patience) -> ScanResult {
         let Op::Scan { range, rows_max, bytes_max, detail, order, is_part } = &self.request.op else {
             unreachable!("only scans are detached")
@@ -43,30 +45,31 @@ impl DetachedScan {
         }) {
             Ok(Ok(Ok(page))) => ScanResult::Page(page),
             Ok(Err(EngineError::Cold(_))) => ScanResult::Cold,
-            // The store meets the same again, and knows what to do about it.
+            // The store will hit the same lock, expired key or error on its own scan, and can handle it.
             _ => ScanResult::NotPlain,
         }
     }
 
-    /// Brings the rows of the page into the caches, without keeping them. It blocks.
+    /// Loads the rows of the page into the caches, without returning them. Blocks on the disk.
     pub fn prefetch(&self) {
-        // The engine keeps an error of the disk.
+        // The engine records disk errors itself, so the result can be ignored.
         let _ = prefetch::request(&self.view.prefetcher(), &self.request.op, SCAN_BYTES_MAX.get());
     }
 }
 
 /// The result of [`DetachedScan::read`].
 pub enum ScanResult {
-    /// The answer.
+    /// The page was read.
     Page(Answer),
-    /// It may not wait, and needs rows that are in no cache.
+    /// The scan needs rows that are not cached, and was not allowed to block.
     Cold,
-    /// It has to return as [`Input::Rescan`](crate::store::Input::Rescan).
+    /// The scan needs the store, and must be sent back as [`Input::Rescan`](crate::store::Input::Rescan).
     NotPlain,
 }
 
 impl Store {
-    /// Hands the confirmed read under `token` to the node, if it is a long scan.
+    /// Hands the confirmed read with `token` to the node if it is a long scan. Returns `None` if the store must serve
+    /// it.
     pub(super) fn detach_scan(
         &mut self,
         token: u64,
@@ -102,7 +105,7 @@ impl Store {
         Ok(Some(Send::Scan(Box::new(scan))))
     }
 
-    /// Begins a detached scan again, which has found no plain page.
+    /// Restarts a detached scan that could not complete its page from the view alone.
     pub(in crate::store) fn rescan(
         &mut self,
         ticket: Ticket,

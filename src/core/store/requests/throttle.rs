@@ -1,13 +1,13 @@
-//! Writes wait while the engine's flush is late, so that clients slow down to the speed of the disk. If the journal
-//! filled up, the whole store would wait for the flush: reads and heartbeats too, and it would lose its leaderships.
+//! Delays writes while the engine's flush lags, so that clients slow down to the speed of the disk. If the WAL filled
+//! up, the whole store would block on the flush, including reads and heartbeats, and would lose its leaderships.
 //!
-//! A leader sees only its own flush. So if a follower's flush lags further, its appends wait as well. Its leaders then
+//! A leader sees only its own flush lag, so a follower that lags further also delays incoming appends. Its leaders then
 //! commit with the other followers, or slow down.
 //!
 //! Invariants:
-//! - a write waits only for a part of the time that it has left (asserted);
-//! - the end of a transaction never waits, since its keys are locked (asserted);
-//! - a follower's flush is seldom overtaken (test `a_follower_slows_down_to_the_speed_of_its_flush`).
+//! - a write is delayed for only a fraction of its remaining timeout (asserted);
+//! - the end of a transaction is never delayed, since its keys are locked (asserted);
+//! - appends rarely outrun a follower's flush (test `a_follower_slows_down_to_the_speed_of_its_flush`).
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -24,23 +24,25 @@ use crate::{
     wire::{Op, RaftMessage, TxnOp},
 };
 
-/// A write waits for its time-out divided by this at most.
+/// A write is throttled for at most its timeout divided by this.
 const PATIENCE: u32 = 4;
-/// Bytes of waiting writes that go on in one turn, and one write more. All of them could fill the journal at once.
+/// The maximum bytes of throttled writes released in one turn, plus one write. Releasing all of them together could
+/// fill the WAL.
 const RELEASE_BYTES: Threshold<usize> = threshold!("throttle-release-bytes", 1 << 20);
-/// Appends get this part of those bytes: they are not limited by what clients have under way, and come back as rows.
+/// The release budget for appends is [`RELEASE_BYTES`] divided by this. Appends are not bounded by the clients'
+/// requests in flight, and are written a second time as rows.
 const APPENDS_PART: usize = 8;
 
-/// The writes that wait for a flush.
+/// The writes and raft appends that are delayed until the engine's flush catches up.
 #[derive(Default)]
 pub(in crate::store) struct Throttle {
     lag: FlushLag,
-    /// Each with the version of its route.
+    /// The delayed writes, each with the epoch version of its route.
     writes: Vec<(Waiting, u64)>,
-    /// The oldest first.
+    /// The delayed raft appends, oldest first.
     appends: VecDeque<RaftMessage>,
     append_bytes: usize,
-    /// Followers whose next entry needs cold rows.
+    /// The follower replicas whose next entry needs uncached rows, and whose prefetch is delayed.
     followers: BTreeSet<ShardId>,
 }
 
@@ -51,7 +53,7 @@ impl Throttle {
 }
 
 impl Store {
-    /// Keeps a new request if it has to wait, and otherwise gives it back.
+    /// Queues a new request if it must be throttled, and otherwise returns it.
     pub(super) fn pass_throttle(&mut self, request: Waiting, epoch_version: u64) -> Option<Waiting> {
         let must_wait = (self.throttle.lag >= FlushLag::Late || !self.throttle.writes.is_empty())
             && begins_write(&request.op)
@@ -67,13 +69,14 @@ impl Store {
         None
     }
 
-    /// Whether an append has to wait. Later ones wait too, since raft would reject them and send everything again.
+    /// Returns whether an incoming append must be delayed. Once one is, all later ones are too, since raft would reject
+    /// them as out of order and resend everything.
     #[inline]
     pub(in crate::store) fn must_throttle_append(&self, has_commands: impl FnOnce() -> bool) -> bool {
         !self.throttle.appends.is_empty() || self.throttle.lag == FlushLag::Overdue && has_commands()
     }
 
-    /// Keeps an append, or drops it if too many wait. Its leader sends it again.
+    /// Queues an append, or drops it if the queue is full, in which case the leader resends it.
     pub(in crate::store) fn throttle_append(&mut self, append: RaftMessage) {
         probe!(Overload, "an append waits for a late flush");
         let Throttle { appends, append_bytes, .. } = &mut self.throttle;
@@ -83,8 +86,9 @@ impl Store {
         }
     }
 
-    /// Whether the prefetch for the next entries of `shard` has to wait. A follower may have megabytes of entries that
-    /// it has put off for cold rows, and that no throttle has seen.
+    /// Delays the prefetch for a follower's next entries if the flush is overdue, and returns whether it did. A
+    /// follower may have deferred megabytes of entries that need uncached rows, and these have bypassed the append
+    /// throttle.
     pub(in crate::store) fn throttle_cold_entries(&mut self, shard: ShardId) -> bool {
         let must_wait = self.throttle.lag == FlushLag::Overdue && !self.replicas.group(shard).is_some_and(Group::leads);
         if must_wait {
@@ -108,12 +112,14 @@ impl Store {
         }
     }
 
-    /// Whether writes or appends wait, so that [`Self::throttle_writes`] should be called again soon.
+    /// Returns whether any writes or appends are delayed, so that [`Self::throttle_writes`] should be called again
+    /// soon.
     pub fn has_throttled_writes(&self) -> bool {
         !self.throttle.writes.is_empty() || !self.throttle.appends.is_empty() || !self.throttle.followers.is_empty()
     }
 
-    /// Sets the throttle by the `lag` of the flush. Gives the number of writes that have waited, and go on `now`.
+    /// Updates the throttle with the current flush `lag`, and releases the writes that may proceed. Returns how many
+    /// were released.
     pub fn throttle_writes(&mut self, now: Instant, lag: FlushLag) -> usize {
         self.throttle.lag = lag;
         planted!(OutrunFlush, self.throttle.lag = FlushLag::None);

@@ -1,4 +1,4 @@
-//! The requests that wait for their result, by token.
+//! Tracks the pending requests of a store, by the token of their proposal or read.
 
 use std::collections::BTreeMap;
 
@@ -16,25 +16,26 @@ pub struct Waiting {
     pub ticket: Ticket,
     pub shard: ShardId,
     pub op: Op,
-    /// When the store took it.
+    /// When the store accepted the request.
     pub since: Instant,
-    /// When its sender gives up.
+    /// The deadline at which the sender times out.
     pub until: Instant,
     pub turn: Turn,
 }
 
-/// Whether a request has waited for a locked key.
+/// Whether a request has already waited for a lock, and other state that affects how it is processed.
 #[derive(Clone, PartialEq, Eq)]
 pub enum Turn {
-    /// It has not.
+    /// A new request that has not waited.
     First,
-    /// It is a write that has just left the line of this key.
+    /// A write that has just left the wait queue of this key.
     After(Bytes),
-    /// It is a read that has waited for this transaction. Any other one has taken the key during the read.
+    /// A read that has waited for this transaction. Any other lock on the key was taken after the read began.
     Past(TxnId),
-    /// It has not, but it is a [detached scan](super::scans) that has returned.
+    /// A [detached scan](super::scans) that was handed back to the store, and has not waited for a lock.
     Returned,
-    /// It has not, and it is a read that needs no read index. If it meets a lock, it goes on as any other read.
+    /// A local read, which needs no read index and has not waited. If it finds a lock, it continues as an ordinary
+    /// read.
     Local,
 }
 
@@ -42,17 +43,18 @@ fn bytes_of(op: &Op) -> usize {
     if op.is_read() { 0 } else { op.bytes() }
 }
 
-/// All of them, with their numbers and bytes.
+/// All pending requests of a store, with their counts and total size for load limits.
 #[derive(Default)]
 pub struct WaitingRequests {
     by_token: BTreeMap<u64, Waiting>,
     by_shard: BTreeMap<ShardId, usize>,
     bytes: usize,
-    /// The number of requests that wait elsewhere, for a locked key, a cut or a flush. `bytes` includes their bytes.
+    /// The number of requests that are parked elsewhere, for a lock, a consistent snapshot or a flush. `bytes` includes
+    /// them.
     aside: usize,
-    /// By token of a follower's read: the time of the shard that came with its read index.
+    /// The leader's shard time that arrived with the read index of each follower read, by token.
     leader_times: BTreeMap<u64, u64>,
-    /// By token of a read: the number of its prefetches.
+    /// The number of prefetches started for each read, by token.
     prefetched: BTreeMap<u64, u8>,
 }
 
@@ -61,7 +63,7 @@ impl WaitingRequests {
         self.by_token.len() + self.aside
     }
 
-    /// Counts a request that waits elsewhere, until [`Self::take_back`].
+    /// Counts a request that is parked elsewhere towards the load limits, until [`Self::take_back`].
     pub fn set_aside(&mut self, request: &Waiting) {
         (self.aside, self.bytes) = (self.aside + 1, self.bytes + bytes_of(&request.op));
     }
@@ -70,32 +72,32 @@ impl WaitingRequests {
         (self.aside, self.bytes) = (self.aside - 1, self.bytes - bytes_of(&request.op));
     }
 
-    /// Bytes of the writes.
+    /// Returns the total size of the pending writes in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// The number of those for one shard.
+    /// Returns the number of requests that wait for the raft group of `shard`.
     pub fn count_of(&self, shard: ShardId) -> usize {
         self.by_shard.get(&shard).copied().unwrap_or(0)
     }
 
-    /// The tokens of those for one shard.
+    /// Returns the tokens of the requests that wait for the raft group of `shard`.
     pub fn tokens_of(&self, shard: ShardId) -> Vec<u64> {
         self.by_token.iter().filter(|(_, waiting)| waiting.shard == shard).map(|(token, _)| *token).collect()
     }
 
-    /// The operations of those for one shard.
+    /// Returns the operations of the requests that wait for the raft group of `shard`.
     pub fn ops_of(&self, shard: ShardId) -> impl Iterator<Item = &Op> {
         self.by_token.values().filter(move |waiting| waiting.shard == shard).map(|waiting| &waiting.op)
     }
 
-    /// Those that wait for a result of their group.
+    /// Returns the requests that wait for a result from a raft group, which excludes parked ones.
     pub fn in_groups(&self) -> impl Iterator<Item = &Waiting> {
         self.by_token.values()
     }
 
-    /// Compares the counts with the requests here, and with those that really wait elsewhere.
+    /// Asserts that the counters match the tracked requests, and the requests in `aside` that are parked elsewhere.
     pub fn check(&self, aside: Vec<&Waiting>) {
         invariant!(aside.len() == self.aside, "{} requests wait aside, and {} are counted", aside.len(), self.aside);
         let bytes: usize = self.in_groups().chain(aside).map(|request| bytes_of(&request.op)).sum();

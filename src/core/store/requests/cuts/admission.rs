@@ -1,7 +1,8 @@
-//! Decides which cut gets a store's next pause, and a slot for its view.
+//! Decides which consistent snapshot gets a store's next write pause, and a slot for its view.
 //!
-//! Scans may want a shared cut after each rest, so a cut that competed with them would never get a pause, and one that
-//! went first would keep them waiting for a whole rest. Such a cut becomes a copy of the next shared one instead.
+//! Each pause is followed by a cooldown, and scans may request a shared snapshot after every cooldown. Another snapshot
+//! would starve if it competed with them, and would delay them by a whole cooldown if it went first. It therefore
+//! becomes a copy of the next shared snapshot instead.
 
 use std::time::Duration;
 
@@ -12,37 +13,40 @@ use crate::{
     wire::{CutId, CutReply},
 };
 
-/// The next pause is kept for an administrator for so long after a try. A coordinator tries again within a second.
+/// How long the next write pause stays reserved for an administrator after an attempt. A coordinator retries within a
+/// second.
 const RESERVED_MAX: Duration = Duration::from_secs(2);
 
-/// The next pause is kept for a shared cut for so long after the rest.
+/// How long after the cooldown the next write pause stays reserved for an announced shared snapshot.
 const ANNOUNCED_MAX: Duration = Duration::from_millis(500);
 
-/// A shared cut of this age gives way to the next one, if that has no other slot. Its reader may have gone.
+/// The age at which a shared snapshot is evicted if the next one has no free slot. Its reader may have disappeared.
 const SHARED_AGE_MAX: Duration = Duration::from_secs(2);
 
-/// The time after which a coordinator asks again for a slot. Most readers of a shared cut need a few requests.
+/// The delay before a coordinator retries when no snapshot slot is free. Most readers of a shared snapshot finish
+/// within a few requests.
 const SLOT_WAIT: Duration = Duration::from_millis(2);
 
-/// The reader of a cut.
+/// Who a consistent snapshot is taken for, which determines its priority.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
-    /// Any user, who reads it with several requests.
+    /// An ordinary user, who reads the snapshot over several requests.
     User,
-    /// An administrator, for whom the last ordinary slot is kept.
+    /// An administrator, for whom the last ordinary slot is reserved.
     Admin,
-    /// The scans that could not find one moment by themselves. They have one further slot.
+    /// Scans that could not get a consistent result on their own, and share one snapshot. They have one extra slot.
     Shared,
 }
 
 impl Cuts {
-    /// The refusal, unless writes may pause for this cut now.
+    /// Decides whether writes may pause for this consistent snapshot now. Returns the rejection if not.
     pub fn admit(&mut self, cut: CutId, purpose: Purpose, cx: &Context) -> Option<CutReply> {
         if purpose != Purpose::Shared && cx.now < self.shared_until {
             return self.demand_slot(purpose, cx).or(Some(CutReply::UseShared));
         }
         match purpose {
-            // Also if this store pauses now: another may refuse, and the next try needs all of them rested.
+            // Reserve the next pause even if this store pauses now: another store may reject the attempt, and the retry
+            // needs all stores to be past their cooldown.
             Purpose::Admin => self.reserved = Some((cut, cx.now + RESERVED_MAX)),
             Purpose::User if self.reserved.is_some_and(|(_, until)| cx.now < until) => {
                 return Some(CutReply::Later(format!("{} keeps its next pause for an administrator's cut", cx.id)));
@@ -55,7 +59,8 @@ impl Cuts {
         self.demand_slot(purpose, cx)
     }
 
-    /// The answer to [`crate::wire::CutStep::AnnounceShared`].
+    /// Handles [`crate::wire::CutStep::AnnounceShared`]: reserves the next write pause for a shared snapshot, and
+    /// returns how long the coordinator should wait for it.
     pub fn announce_shared(&mut self, cx: &mut Context) -> CutReply {
         self.shared_until = self.not_before.max(cx.now) + ANNOUNCED_MAX;
         if cx.now < self.not_before {
@@ -73,7 +78,7 @@ impl Cuts {
         CutReply::Rest(if is_ready { Duration::ZERO } else { SLOT_WAIT })
     }
 
-    /// The refusal, unless a further view may be held for this purpose.
+    /// Checks that another view may be pinned for this purpose. Returns the rejection if no slot is free.
     pub(super) fn demand_slot(&self, purpose: Purpose, cx: &Context) -> Option<CutReply> {
         let without_view = self.pause.iter().filter(|pause| pause.ticket.is_some()).map(|pause| pause.purpose);
         let purposes = Vec::from_iter(self.held.values().map(|cut| cut.purpose).chain(without_view));
