@@ -1,4 +1,4 @@
-//! The store's side of TTLs: it proposes the removals that [`super::Ttls`] finds due.
+//! Connects the store to TTL expiry: proposes the removal of the keys that [`super::Ttls`] reports as expired.
 
 use std::time::Duration;
 
@@ -14,8 +14,8 @@ use crate::{
 };
 
 impl Store {
-    /// Tells the store the node's wall clock at `now`, and the length of the stall that `now` has left out since the
-    /// last call, if there was one.
+    /// Updates the store with the node's wall clock at `now`. `stall` is how long the process was stalled since the
+    /// last call, which `now` does not include, or zero.
     pub fn set_clocks(&mut self, now: Instant, unix_time: Duration, stall: Duration) {
         self.features.ttls.wall_clocks.hear(self.id, unix_time.as_millis() as u64, now);
         if !stall.is_zero() {
@@ -23,11 +23,11 @@ impl Store {
         }
     }
 
-    /// The time for a command that is proposed in `shard` right after this call. Every such time comes from here, since
-    /// the leader may have to log its clock first.
+    /// Returns the timestamp for a command that is proposed in `shard` immediately after this call. All timestamps must
+    /// come from here, since the leader may first have to log its clock offsets.
     pub(in crate::store) fn time_for_proposal(&mut self, shard: ShardId) -> Result<u64, Refused> {
         if !self.replicas.group(shard).is_some_and(Group::leads) {
-            // The group refuses the proposal itself, which also wakes it.
+            // Return a placeholder: the group rejects the proposal itself, which also wakes it if it is quiesced.
             return Ok(1);
         }
         if !self.features.ttls.knows_time(shard, &self.replicas) {
@@ -48,7 +48,7 @@ impl Store {
         Ok(())
     }
 
-    /// Goes on with the scans for TTLs, and removes expired keys.
+    /// Continues the TTL scans, and proposes the removal of expired keys.
     pub(in crate::store) fn work_on_ttls(&mut self, view: &View) -> Result<(), EngineError> {
         let mut budget = Budget::of_bytes(SLICE_BYTES.get());
         for shard in self.features.ttls.walking() {
@@ -83,15 +83,16 @@ impl Store {
         for shard in self.features.ttls.tick(self.now) {
             self.features.ttls.close_gap(shard, &context!(self));
             if may_propose && self.features.ttls.knows_time(shard, &self.replicas) {
-                // The next tick tries again.
+                // Ignore a rejection, since the next tick retries.
                 let _ = self.log_clock(shard, false);
             }
             self.remove_expired_of(shard);
         }
     }
 
-    /// Before the pause of a cut: each led shard that may have overdue keys removes them, and writes its time for those
-    /// that it does not know yet or that do not fit into the entry.
+    /// Prepares the shards that this store leads for a consistent snapshot, before writes pause. Each shard that may
+    /// have overdue keys proposes their removal. It also logs its time, which hides those that it has not found yet or
+    /// that do not fit into the entry.
     pub(in crate::store) fn expire_before_cut(&mut self) {
         if self.has_no_space_for_entries() {
             return;
@@ -122,7 +123,7 @@ impl Store {
         }
     }
 
-    /// Proposes to remove those of these keys that have expired by now. False if the proposal is refused.
+    /// Proposes to remove those of `keys` that have expired by now. Returns false if the proposal is rejected.
     pub(in crate::store) fn propose_removal(&mut self, shard: ShardId, keys: Vec<(Bytes, u64)>) -> bool {
         let Some(machine) = self.replicas.led_machine(shard) else { return false };
         let epoch_version = machine.shard().epoch.version;
@@ -134,8 +135,9 @@ impl Store {
         token.is_some()
     }
 
-    /// The read of `token` has found expired values: the leader does not know their keys yet, or has many others to
-    /// remove. A leader proposes to remove the first of them, and reads again. False if the read is to be refused.
+    /// Handles a read that found expired values, which happens if the leader has not discovered them yet or has a
+    /// backlog. A leader proposes to remove as many as fit into one entry, and retries the read. Returns false if the
+    /// read must be rejected.
     pub(in crate::store) fn remove_and_read_again(
         &mut self,
         shard: ShardId,

@@ -1,9 +1,9 @@
-//! A follower answers a read with the TTL that its leader would report. Its own clock of the shard lags by the
-//! delay of the last entry with a time, and by minutes after a restart, so it would promise time that the key has not.
+//! Lets a follower report the same remaining TTL as its leader would. The follower's own shard clock lags by the
+//! delivery delay of the last timestamped entry, or by minutes after a restart, so it would overstate the TTL.
 //!
-//! The leader writes its time into the follower's question for a read index, in a field that raft-rs ignores and sends
-//! back. That time lies within each read that waits for the index. Zero stands for none: older builds leave it so, and
-//! ignore any other. Without a time the follower leaves a key with a TTL to the leader.
+//! The leader writes its shard time into the follower's ReadIndex request, in a field that raft-rs ignores and echoes
+//! back. That time was sampled during every read that waits for the index. Zero means that no time is available, in
+//! which case the follower leaves keys with a TTL to the leader.
 
 use raft::eraftpb::{Message, MessageType};
 
@@ -14,7 +14,8 @@ use crate::{
 };
 
 impl Ttls {
-    /// Before the replica of `shard` takes `message`.
+    /// Adds the leader's shard time to a ReadIndex request, or records the time from a ReadIndex response. Must be
+    /// called before the replica of `shard` steps `message`.
     #[inline]
     pub fn pass_time(&self, shard: ShardId, message: &mut Message, cx: &mut Context) {
         match (message.get_msg_type(), message.entries.as_mut_slice()) {
@@ -29,7 +30,8 @@ impl Ttls {
         }
     }
 
-    /// Zero unless this store [knows the time](Self::knows_time) of `shard`.
+    /// Returns the shard time to send to followers, or zero unless this store [knows the time](Self::knows_time) of
+    /// `shard`.
     pub fn time_for_followers(&self, shard: ShardId, replicas: &Replicas, now: Instant) -> u64 {
         let clock = self.clocks.get(&shard).copied().filter(|_| self.knows_time(shard, replicas));
         clock.map_or(0, |mut clock| clock.at(now))

@@ -1,4 +1,5 @@
-//! The keys of a shard that expire next. Memory is bounded: of too many keys, those that expire last are left out.
+//! The queue of a shard's keys that expire next. Its memory is bounded: when it is full, the keys that expire last are
+//! evicted.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,22 +7,23 @@ use bytes::Bytes;
 
 use crate::invariant::invariant;
 
-/// Bytes of a key in an entry beside its own, about.
+/// The approximate overhead in bytes of each key in an `Expire` entry.
 pub(super) const KEY_BYTES: usize = 16;
-/// Memory of a known key, about. A longer one counts as several.
+/// The approximate memory in bytes of one key in the expiry queue. A longer key counts as several.
 pub(super) const KNOWN_BYTES: usize = 256;
 
+/// Returns how many keys `key` counts as towards the queue's capacity.
 fn weight(key: &[u8]) -> usize {
     1 + key.len() / KNOWN_BYTES
 }
 
-/// Keys with the time at which they expire.
+/// A bounded queue of keys, ordered by their expiry in shard time.
 pub(super) struct Known {
     by_key: BTreeMap<Bytes, u64>,
     by_time: BTreeSet<(u64, Bytes)>,
     /// The sum of the keys' weights.
     weight: usize,
-    /// All keys that expire earlier are here.
+    /// The queue contains every key that expires before this time. `u64::MAX` if no key was evicted.
     complete_until: u64,
 }
 
@@ -32,39 +34,39 @@ impl Default for Known {
 }
 
 impl Known {
-    /// Whether there may be a key with a TTL.
+    /// Returns whether the shard may have a key that expires, either in the queue or evicted from it.
     pub fn has_some(&self) -> bool {
         !self.by_time.is_empty() || self.lacks_some()
     }
 
-    /// Whether keys were left out.
+    /// Returns whether any key was evicted from the queue.
     pub fn lacks_some(&self) -> bool {
         self.complete_until != u64::MAX
     }
 
-    /// Whether keys that were left out have expired at `time`.
+    /// Returns whether an evicted key may have expired at `time`.
     pub fn lacks_some_at(&self, time: u64) -> bool {
         self.complete_until < time
     }
 
-    /// All rows will be looked at again.
+    /// Forgets that keys were evicted, because the TTL scan is about to visit all rows again.
     pub fn begin_anew(&mut self) {
         self.complete_until = u64::MAX;
     }
 
-    /// Whether it has `keys_max` keys, all expired at `time`, so that none may be left out.
+    /// Returns whether the queue is full and all its keys have expired at `time`, so that none may be evicted.
     pub fn is_jammed(&self, time: u64, keys_max: usize) -> bool {
         self.weight >= keys_max && self.by_time.last().is_some_and(|(last, _)| *last < time)
     }
 
-    /// Takes a key back that was not removed. It may have been written again since.
+    /// Requeues a key whose removal failed, unless a newer write has queued it again since.
     pub fn return_key(&mut self, key: Bytes, expiry: u64, keys_max: usize) {
         if !self.by_key.contains_key(&key) {
             self.insert(key, expiry, keys_max);
         }
     }
 
-    /// Keeps at most `keys_max` keys.
+    /// Inserts or updates a key, and evicts the keys that expire last if there are more than `keys_max`.
     pub fn insert(&mut self, key: Bytes, expiry: u64, keys_max: usize) {
         if let Some(before) = self.by_key.insert(key.clone(), expiry) {
             self.by_time.remove(&(before, key.clone()));
@@ -84,7 +86,7 @@ impl Known {
         self.weight -= weight(key);
     }
 
-    /// Compares the two indexes and the weight.
+    /// Asserts that the two indexes and the total weight are consistent.
     pub fn check(&self) {
         invariant!(
             self.by_key.len() == self.by_time.len(),
@@ -96,12 +98,12 @@ impl Known {
         invariant!(sum == self.weight, "the keys with a TTL weigh {sum}, and {} is counted", self.weight);
     }
 
-    /// The earliest expiry.
+    /// Returns the earliest expiry in the queue.
     pub fn first_due(&self) -> Option<u64> {
         self.by_time.first().map(|(expiry, _)| *expiry)
     }
 
-    /// Takes `key` out if it has expired at `time`, and gives its expiry.
+    /// Removes `key` from the queue if it has expired at `time`, and returns its expiry.
     pub fn take_if_expired(&mut self, key: &Bytes, time: u64) -> Option<u64> {
         let expiry = self.by_key.get(key).copied().filter(|expiry| *expiry < time)?;
         self.forget(key);
@@ -109,7 +111,7 @@ impl Known {
         Some(expiry)
     }
 
-    /// Takes out keys that have expired at `time`: up to `bytes_max` bytes of them, and one more.
+    /// Removes and returns keys that have expired at `time`, up to `bytes_max` bytes plus one key.
     pub fn take_expired(&mut self, time: u64, bytes_max: usize) -> Vec<(Bytes, u64)> {
         let (mut expired, mut bytes) = (Vec::new(), 0);
         while bytes < bytes_max && self.by_time.first().is_some_and(|(expiry, _)| *expiry < time) {

@@ -1,11 +1,11 @@
-//! Keys with a TTL. The leader of a shard proposes to remove each key when its TTL is over. A removal
-//! is an entry of the log like any write, so all replicas and readers agree on it. [`clock`] counts the time of a
-//! shard, and [`offsets`] carries it over stops. [`followers`] brings the leader's time to a follower's reads, and
-//! [`requests`] keeps requests from finding a key that is not removed yet.
+//! Expires keys with a TTL. A shard's leader proposes the removal of each key when it expires. A removal is a log entry
+//! like any other write, so all replicas and readers agree on it. [`clock`] tracks the shard time, and [`offsets`]
+//! advances it across downtime. [`followers`] passes the leader's time to follower reads, and [`requests`] keeps
+//! requests from seeing an expired key that is not removed yet.
 //!
-//! Invariant: the leader knows the next keys that expire. After its election it walks over the rows that have a TTL, a
-//! lock or a write id, in slices, and again when it has removed the keys that it knew (workload `ttls`). The engine
-//! finds these rows without reading the others (test `an_election_reads_only_the_rows_with_locks_and_ttls`).
+//! Invariant: the leader knows the keys that expire next. After its election it incrementally scans the rows that have
+//! a TTL, a lock or a write id, and it scans again once it has removed the keys that it knew (workload `ttls`). The
+//! engine finds these rows without reading the others (test `an_election_reads_only_the_rows_with_locks_and_ttls`).
 
 mod clock;
 mod drive;
@@ -44,51 +44,53 @@ use crate::{
     wire::LockOwner,
 };
 
-/// Bytes of rows that one turn looks at.
+/// The maximum bytes of rows that the TTL scan examines in one turn.
 const SLICE_BYTES: Threshold<u64> = threshold!("expiry-slice-bytes", 256 << 10);
-/// Bytes of keys that one entry removes, and one key more.
+/// The maximum bytes of keys in one `Expire` entry, plus one key.
 const ENTRY_BYTES: Threshold<usize> = threshold!("expiry-entry-bytes", 16 << 10);
-/// Keys that are known of each shard at least, however many shards there are.
+/// The minimum capacity of each shard's expiry queue, in keys, regardless of the number of shards.
 const KNOWN_MIN: usize = 1024;
-/// Keys that are known of one shard at most. In a server only the memory limits them.
+/// The maximum capacity of a shard's expiry queue, in keys. In production only the memory budget limits it.
 const KNOWN_MAX: Threshold<usize> = threshold!("known-expiries", usize::MAX);
-/// The leader writes the time down after so many milliseconds without another entry that has one. A shard loses that
-/// much at most if all its replicas restart, and the wall clocks cannot measure the stop.
+/// The interval in milliseconds after which the leader logs the shard time, if no other entry has. This bounds the time
+/// that a shard loses if all its replicas restart and the wall clocks cannot measure the downtime.
 const TIME_MAX: Threshold<u64> = threshold!("shard-time-millis", 60_000);
-/// A shard proposes no further batch while so many keys are being removed, so that many expiries do not fill its turns.
+/// The number of keys with a removal in flight at which a shard stops proposing further batches, so that mass expiry
+/// does not fill its turns.
 const REMOVING_MAX: Threshold<usize> = threshold!("expiring-keys", 128);
 
-/// Bytes of keys that one entry of this store removes, and one key more.
+/// Returns the maximum bytes of keys in one `Expire` entry under this configuration. An entry may exceed it by one key.
 fn entry_bytes(config: &StoreConfig) -> usize {
     ENTRY_BYTES.get().min(config.group.max_entry_bytes as usize / 2)
 }
 
-/// The keys of a shard that expire next, as its leader knows them.
+/// A leader's state for expiring the keys of one shard.
 struct Expiries {
-    /// The term of the leader.
+    /// The raft term in which this state is valid.
     term: u64,
-    /// When this store noticed that term.
+    /// When this store first noticed that it leads in `term`.
     since: Instant,
-    /// Whether the shard may have been unable to take writes since the last time in its log. Each term begins so.
+    /// Whether the shard may have been unable to accept writes since the last timestamp in its log. True at the start
+    /// of each term.
     has_had_outage: bool,
     /// The number of pending `SetClock` proposals.
     logging_clock: usize,
-    /// The time of the shard at the last call of [`Ttls::expiries`].
+    /// The shard time at the last call of [`Ttls::expiries`].
     time: u64,
     known: Known,
-    /// How many keys may be known.
+    /// The capacity of `known`, in keys.
     known_max: usize,
-    /// Whether the walk over the rows has to begin. It waits until all entries of earlier leaders are applied.
+    /// Whether the TTL scan still has to start. It waits until all entries of earlier leaders are applied.
     must_walk: bool,
-    /// Whether a replica may have missed some time, and needs an entry that has it.
+    /// Whether the leader must log a timestamp, because a replica's clock may have missed some time.
     must_write_time: bool,
-    /// By token of a proposal under way: its keys with their expiries, the earliest first.
+    /// The keys of each removal in flight, by proposal token, with their expiries in ascending order.
     removing: BTreeMap<u64, Vec<(Bytes, u64)>>,
 }
 
 impl Expiries {
     fn new(group: &Group<KvMachine>, machine: &KvMachine, now: Instant) -> Expiries {
-        // At time zero no key had a TTL, if the entries of all earlier leaders are applied.
+        // No scan is needed if the shard time is zero after all earlier entries are applied: no key has ever had a TTL.
         let must_walk = machine.time() > 0 || !group.has_applied_own_term();
         probe!(Ttls, machine.time() > 0, "a new leader goes on with the time of its shard");
         Expiries {
@@ -105,7 +107,7 @@ impl Expiries {
         }
     }
 
-    /// Whether the walk has to wait until expired keys are removed.
+    /// Returns whether the TTL scan must wait for removals, because the expiry queue is full of expired keys.
     fn is_jammed(&self) -> bool {
         self.known.is_jammed(self.time, self.known_max)
     }
@@ -114,19 +116,20 @@ impl Expiries {
         due < self.time.saturating_sub(OVERDUE_MILLIS)
     }
 
-    /// Whether reads have to wait for a removal.
+    /// Returns whether a key is expired for longer than the grace period, so that reads must wait for its removal.
     fn has_overdue(&self) -> bool {
         self.has_due_before(self.time.saturating_sub(OVERDUE_MILLIS))
     }
 
-    /// Whether a known key that is not removed yet was due before `time`.
+    /// Returns whether a known key that is not removed yet expired before `time`.
     fn has_due_before(&self, time: u64) -> bool {
         let removing = self.removing.values().filter_map(|keys| Some(keys.first()?.1));
         removing.chain(self.known.first_due()).any(|due| due < time)
     }
 
-    /// The keys of the next proposal, if one is due; none where it only writes the time. Keys wait for the proposal
-    /// under way, so that an entry has many, but not until reads would wait for them.
+    /// Returns the keys for the next `Expire` proposal, or `None` if none is due. An empty list means that the proposal
+    /// only logs the time. Keys are batched while a proposal is in flight, unless they become overdue and would block
+    /// reads. `written` is the last timestamp in the log.
     fn next_removal(&mut self, written: u64, bytes_max: usize) -> Option<Vec<(Bytes, u64)>> {
         let is_urgent = self.known.first_due().is_some_and(|due| self.is_overdue(due));
         let may_add = is_urgent && self.removing.values().map(Vec::len).sum::<usize>() < REMOVING_MAX.get();
@@ -139,7 +142,7 @@ impl Expiries {
         (!expired.is_empty() || must_write_time && self.known.has_some()).then_some(expired)
     }
 
-    /// These keys were not removed. They are tried again in the next turn or tick.
+    /// Requeues keys whose removal failed. They are retried in the next turn or tick.
     fn take_back(&mut self, keys: Vec<(Bytes, u64)>) {
         self.must_write_time = true;
         for (key, due) in keys {
@@ -148,8 +151,8 @@ impl Expiries {
         }
     }
 
-    /// Looks at the flagged rows of the shard, as many as the budget allows, and collects their locks. It moves `from`
-    /// on to the next one, and says whether there is none.
+    /// Scans the shard's rows with a TTL, a lock or a write id, as far as the budget allows, and collects their
+    /// expiries and locks. Advances `from` to the next row, and returns whether the scan is complete.
     fn look(
         &mut self,
         view: &View,
@@ -167,7 +170,8 @@ impl Expiries {
                 return Ok(false);
             }
             let head = Head::read(view, &key)?.unwrap_or_default();
-            // A value that is read counts in full, or a slice would need more than one prefetch brings.
+            // Charge the full size if the value had to be read. Otherwise one step could need more than one prefetch
+            // loads.
             budget.take(key.len() + if head.is_long() { head.bytes } else { head.bytes.min(KNOWN_BYTES) });
             let row = head.row;
             if let Some(lock) = row.lock {
@@ -188,37 +192,38 @@ impl Expiries {
     }
 }
 
-/// The next step of a leader with expired keys.
+/// What a leader must do next about the expired keys of a shard.
 struct Plan {
-    /// The keys of a proposal that is due; empty if the proposal only writes the time.
+    /// The keys to propose for removal, if a proposal is due. Empty if the proposal only logs the time.
     removal: Option<Vec<(Bytes, u64)>>,
     /// Whether reads have to wait for the removals proposed so far.
     has_overdue: bool,
 }
 
-/// The shards of this store in which a key ever had a TTL.
+/// The clocks and expiry state of this store's shards in which a key has ever had a TTL.
 #[derive(Default)]
 pub(super) struct Ttls {
     clocks: BTreeMap<ShardId, Clock>,
-    /// Of the shards that this store leads.
+    /// The expiry state of each shard that this store leads.
     expiries: BTreeMap<ShardId, Expiries>,
-    /// The next key of each walk under way.
+    /// The next key of each TTL scan in progress.
     walks: BTreeMap<ShardId, Vec<u8>>,
-    /// The walks that wait for the next tick, since they have met a damaged value.
+    /// The shards whose TTL scan hit a corrupt value, and is paused until the next tick.
     paused: BTreeSet<ShardId>,
-    /// Shards whose last proposal is done, and that may have more expired keys.
+    /// The shards to check for more expired keys in the next turn, for example after a removal was applied.
     next: BTreeSet<ShardId>,
     pub wall_clocks: WallClocks,
     last_stall: Option<Stall>,
 }
 
 impl Ttls {
-    /// Whether a key of `shard` ever had a TTL.
+    /// Returns whether `shard` has a clock, which is the case once any of its keys has had a TTL.
     pub fn has_clock(&self, shard: ShardId) -> bool {
         self.clocks.contains_key(&shard)
     }
 
-    /// The expiries of a shard that this store leads, as of now. They are found anew in each term.
+    /// Returns the expiry state of `shard` with its time updated, or `None` if this store does not lead it. The state
+    /// is rebuilt in each term.
     fn expiries<'a>(&mut self, shard: ShardId, cx: &Context<'a>) -> Option<(&mut Expiries, &'a KvMachine)> {
         let group = cx.replicas.group(shard).filter(|group| group.leads());
         let Some((group, machine)) = group.and_then(|group| Some((group, group.machine()?))) else {
@@ -237,7 +242,7 @@ impl Ttls {
         Some((expiries, machine))
     }
 
-    /// After a turn of `shard`: a new leader begins its walk.
+    /// Starts a new leader's TTL scan once it has applied all earlier entries. Called after each turn of `shard`.
     pub fn begin_walk(&mut self, shard: ShardId, cx: &Context) {
         if !self.clocks.contains_key(&shard) {
             return;
@@ -253,14 +258,15 @@ impl Ttls {
         }
     }
 
-    /// A merge has brought the rows from `start` on. A walk under way reaches them by itself.
+    /// Starts a TTL scan of the rows from `start` on, which a merge has added. A scan in progress reaches them anyway.
     pub fn walk_from(&mut self, shard: ShardId, start: &[u8], cx: &Context) {
         if self.has_clock(shard) && self.expiries(shard, cx).is_some_and(|(expiries, _)| !expiries.must_walk) {
             self.walks.entry(shard).or_insert_with(|| start.to_vec());
         }
     }
 
-    /// The leader of `shard` may not know the locks from this key on.
+    /// Returns the first key that the leader's TTL scan has not covered, or `None` if the scan is complete. The leader
+    /// may not know the locks from that key on.
     pub fn first_key_not_walked(&self, shard: ShardId, replicas: &Replicas) -> Option<&[u8]> {
         let group = replicas.group(shard)?;
         let expiries = self.expiries.get(&shard).filter(|own| own.term == group.leadership().1);
@@ -271,14 +277,14 @@ impl Ttls {
         self.walks.get(&shard).map(Vec::as_slice)
     }
 
-    /// The row of `key` has something to remove at this time of the shard.
+    /// Records that the value or the write ids of `key` expire at shard time `due`.
     pub fn learn_due(&mut self, shard: ShardId, key: Bytes, due: u64, cx: &Context) {
         if let Some((expiries, _)) = self.expiries(shard, cx) {
             expiries.known.insert(key, due, expiries.known_max);
         }
     }
 
-    /// The shards whose rows are being scanned.
+    /// Returns the shards with a TTL scan in progress that is not paused.
     fn walking(&self) -> Vec<ShardId> {
         self.walks.keys().copied().filter(|shard| !self.paused.contains(shard)).collect()
     }
@@ -314,48 +320,51 @@ impl Ttls {
         is_done.map(drop)
     }
 
-    /// The walk of `shard` has met the damaged value of `key`, which may have a lock. It waits for the repair, unless
-    /// the value `is_lost`.
+    /// Pauses the TTL scan of `shard` until the next tick, because the value of `key` is corrupt. The row may have a
+    /// lock, so the scan retries it until it is repaired, and skips it only if the value `is_lost`.
     fn pause_walk(&mut self, shard: ShardId, key: &[u8], is_lost: bool) {
         self.walks.insert(shard, if is_lost { [key, &[0]].concat() } else { key.to_vec() });
         self.paused.insert(shard);
     }
 
-    /// Makes the led shards among `dirty` look for expired keys, since their turn may confirm reads.
+    /// Schedules an expiry check for the shards in `dirty` that this store leads, since their turn may confirm reads.
     fn mark_due(&mut self, dirty: &BTreeSet<ShardId>) {
         if !self.expiries.is_empty() {
             self.next.extend(dirty.iter().filter(|shard| self.expiries.contains_key(shard)));
         }
     }
 
-    /// The next shard that looks for expired keys in this turn.
+    /// Dequeues the next shard to check for expired keys in this turn.
     fn next_due(&mut self) -> Option<ShardId> {
         self.next.pop_first()
     }
 
-    /// Starts the clocks that were opened before the first input. Gives the shards that may have keys to remove.
+    /// Starts the clocks that were created before the store's first input, and resumes paused scans. Returns the shards
+    /// that may have keys to remove.
     fn tick(&mut self, now: Instant) -> Vec<ShardId> {
         self.clocks.values_mut().for_each(|clock| clock.start(now));
         self.paused.clear();
         self.expiries.keys().copied().collect()
     }
 
-    /// The node shuts down. Its leaders have to write their time, since all other replicas may stop as well.
+    /// Makes all leaders log their shard time before the node shuts down, since all other replicas may stop as well.
     pub fn demand_times(&mut self) {
         self.expiries.values_mut().for_each(|expiries| expiries.must_write_time = true);
     }
 
-    /// Takes out the keys to remove next. `has_newcomer` says whether a replica has joined or returned, and is `None`
-    /// while the shard may not propose.
+    /// Decides which keys of `shard` to remove next, and dequeues them. `has_newcomer` says whether a replica has
+    /// joined or returned, and is `None` while the shard may not propose.
     fn plan(&mut self, shard: ShardId, has_newcomer: Option<bool>, cx: &Context) -> Option<Plan> {
         let is_walking = self.walks.contains_key(&shard);
         let entry_bytes = entry_bytes(cx.config);
-        // This call forgets the expiries of a replica that leads no more.
+        // Call `expiries` even if the shard may not propose, since it drops the state of a replica that no longer
+        // leads.
         let ((expiries, machine), has_newcomer) = self.expiries(shard, cx).zip(has_newcomer)?;
         expiries.must_write_time |= has_newcomer;
         let has_overdue = expiries.has_overdue();
         let removal = expiries.next_removal(machine.time(), entry_bytes);
-        // The walk would find the known keys again, so it waits until those that have expired are on their way.
+        // A new scan would find the queued keys again, so start it only after the removal of all expired ones is
+        // proposed.
         let has_expired = expiries.known.first_due().is_some_and(|due| due < expiries.time);
         if !is_walking && !has_expired && expiries.known.lacks_some_at(expiries.time) {
             expiries.known.begin_anew();
@@ -365,7 +374,8 @@ impl Ttls {
         Some(Plan { removal, has_overdue })
     }
 
-    /// The removal of `keys` was proposed under `token`, or refused.
+    /// Records that the removal of `keys` was proposed with `token`. If `token` is `None`, the proposal was rejected
+    /// and the keys are requeued.
     fn proposed(&mut self, shard: ShardId, token: Option<u64>, keys: Vec<(Bytes, u64)>) {
         let Some(expiries) = self.expiries.get_mut(&shard) else { return };
         let Some(token) = token else { return expiries.take_back(keys) };
@@ -374,7 +384,7 @@ impl Ttls {
         assert!(before.is_none(), "{shard}: two removals have one token");
     }
 
-    /// The result of a removal.
+    /// Handles the outcome of an `Expire` proposal, and requeues the keys that were not removed.
     pub fn outcome(&mut self, shard: ShardId, token: u64, outcome: &Outcome<Reply>, cx: &Context) {
         let Some((expiries, _)) = self.expiries(shard, cx) else { return };
         let keys = expiries.removing.remove(&token).unwrap_or_default();

@@ -1,14 +1,14 @@
-//! The leader's part in measuring stops. It keeps the offsets between the voters' wall clocks and the shard's time in
-//! the log (`shard::clock`), and a leader whose clock has a gap advances it by them.
+//! The leader's part in measuring downtime. The leader logs the offsets between the voters' wall clocks and the shard
+//! time (`shard::clock`), and a new leader whose clock has a gap uses them to catch up.
 //!
-//! For example, the shard's time is 50 s when the wall clocks show 12:00:00, and all nodes stop for an hour. The next
-//! leader finds 50 s in its log, hears 13:00:00 from its voters, and goes on at 3,649 s: a second less than has passed,
-//! because the offsets are logged only when they move by more than that.
+//! For example, the shard time is 50 s when the wall clocks show 12:00:00, and all nodes stop for an hour. The next
+//! leader finds 50 s in its log, gets 13:00:00 from its voters, and continues at 3,649 s. That is a second less than
+//! has passed, because the offsets are logged only when they drift by more than a second.
 //!
 //! Invariants (workload `ttls`):
-//! - wall clocks advance a shard's time only after a gap, so a step of the clocks is harmless once it is logged;
-//! - a leader logs the offsets before any other time of its term. Its clock may lag behind the last leader's, and with
-//!   the old offsets the next stop would count that lag against newer keys.
+//! - wall clocks advance the shard time only after a gap, so a wall-clock jump is harmless once it is logged;
+//! - a leader logs the offsets before any other timestamp in its term. Its clock may lag behind the previous leader's,
+//!   and with the old offsets, the next downtime would deduct that lag from the TTLs of newer keys.
 
 use std::time::Duration;
 
@@ -22,8 +22,9 @@ use crate::{
     types::ShardId,
 };
 
-/// A leader with a gap waits this long for a majority of wall clocks that agree. Voters send theirs with their votes,
-/// so it rarely waits at all. After that it counts only the part of the stop that the clocks prove.
+/// How long a leader with a clock gap waits for a majority of wall clocks that agree. Voters send their clocks with
+/// their votes, so it rarely waits at all. After the timeout, it counts only the downtime that the available clocks
+/// prove.
 const WALL_CLOCK_WAIT: Duration = Duration::from_secs(1);
 
 impl Ttls {
@@ -47,8 +48,9 @@ impl Ttls {
         self.clocks.insert(shard, Clock { since: cx.now, time: counted.max(by_wall), has_gap: false });
     }
 
-    /// The command that must be proposed now in `shard`, if any. `precedes_time` says that another command with a time
-    /// follows. Without one, only a change of the offsets is logged, so that an election alone writes nothing.
+    /// Returns the `SetClock` command that `shard` must propose now, if any. `precedes_time` says that another
+    /// timestamped command follows. Otherwise only changed offsets are logged, so that an election alone writes
+    /// nothing.
     pub(super) fn clock_command(&mut self, shard: ShardId, precedes_time: bool, cx: &Context) -> Option<Command> {
         let machine = cx.replicas.led_machine(shard)?;
         let wall = self.wall_clocks.of_voters(machine.shard(), cx.now);
@@ -59,7 +61,7 @@ impl Ttls {
         (ends_outage && precedes_time || !is_logged).then_some(Command::SetClock { time, ends_outage, wall })
     }
 
-    /// The result of [`Self::clock_command`] was proposed.
+    /// Records that the command from [`Self::clock_command`] was proposed.
     pub(super) fn clock_proposed(&mut self, shard: ShardId) {
         if let Some(expiries) = self.expiries.get_mut(&shard) {
             expiries.has_had_outage = false;
@@ -67,7 +69,7 @@ impl Ttls {
         }
     }
 
-    /// The outcome of such a proposal.
+    /// Handles the outcome of a `SetClock` proposal. If it was not applied, the next one reports an outage again.
     pub fn clock_outcome(&mut self, shard: ShardId, outcome: &Outcome<Reply>) {
         if let Some(expiries) = self.expiries.get_mut(&shard) {
             expiries.has_had_outage |= !matches!(outcome, Outcome::Applied(_));
@@ -75,13 +77,13 @@ impl Ttls {
         }
     }
 
-    /// This store refuses writes at the moment.
+    /// Records an outage for all shards that this store leads, because it currently rejects writes.
     pub(super) fn note_outage(&mut self) {
         self.expiries.values_mut().for_each(|expiries| expiries.has_had_outage = true);
     }
 
-    /// The Unix time in milliseconds by the clock of a shard that this store leads. It is the same whichever node is
-    /// asked. A shard without offsets goes by the wall clock of its leader.
+    /// Returns the Unix time in milliseconds according to the clock of a shard that this store leads, so that the
+    /// result does not depend on the node. A shard without offsets uses its leader's wall clock.
     pub fn wall_time(&self, shard: ShardId, cx: &Context) -> u64 {
         let machine = cx.replicas.led_machine(shard).filter(|_| self.knows_time(shard, cx.replicas));
         let by_shard = machine.and_then(|machine| machine.unix_millis(self.leader_time(shard, cx.now)));

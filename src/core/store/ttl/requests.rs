@@ -1,8 +1,9 @@
-//! No request finds a key whose TTL is over. A replica that hid such a key could be contradicted by the next
-//! leader, whose clock lags. So the leader proposes the removal first, and the request follows it in the log.
+//! Keeps requests from seeing expired keys. A replica cannot simply hide such a key, because the next leader's clock
+//! may lag and the key would reappear. The leader therefore proposes the removal first, and the request follows it in
+//! the log.
 //!
-//! A cut or an export cannot wait for removals once its view is pinned. The leader writes its time into the log before,
-//! which binds all later leaders, and the view hides the keys that are overdue by that time.
+//! A consistent snapshot or an export cannot wait for removals once its view is pinned. The leader therefore logs its
+//! time beforehand, which binds all later leaders, and the view hides the keys that are overdue at that time.
 
 use super::{Ttls, clock::applied_time};
 use crate::{
@@ -20,8 +21,8 @@ use crate::{
 };
 
 impl Ttls {
-    /// Before the proposal of `write`: a write that depends on the old value must not find one that has expired.
-    /// Gives the key's expiry if its removal has to be proposed first.
+    /// Returns the expiry of the key of `write` if a removal must be proposed before the write. A write that depends on
+    /// the old value must not see an expired one.
     #[inline]
     pub fn expiry_before(&mut self, shard: ShardId, write: &Write, cx: &Context) -> Result<Option<u64>, Refused> {
         if !write.needs_time() && (write.is_blind() || !self.clocks.contains_key(&shard)) {
@@ -43,13 +44,13 @@ impl Ttls {
         Ok(due)
     }
 
-    /// Whether the command of `op` needs the time of `shard`.
+    /// Returns whether the command for `op` must carry the shard time.
     pub fn needs_time(&self, shard: ShardId, op: &Op) -> bool {
         match op {
-            // A watch reports the time that a kept TTL has left.
+            // A write that keeps the TTL needs the time too, because watches report the remaining TTL.
             Op::Write(write) => write.needs_time() || write.ttl == Ttl::Keep && self.has_clock(shard),
-            // A transaction removes expired keys itself. A lock request always gets a time: only the leaders of shards
-            // with a time walk over their rows, and so find the locks of earlier leaders.
+            // A transaction needs the time to remove expired keys itself. A lock request always gets one, because only
+            // leaders of shards with a clock run the TTL scan, which also finds the locks of earlier leaders.
             Op::Txn(op) => {
                 !matches!(&**op, TxnOp::Run(program, None) | TxnOp::RunSteps(program) if !program.needs_time())
                     || self.has_clock(shard)
@@ -60,13 +61,13 @@ impl Ttls {
         }
     }
 
-    /// The time of a shard that this store leads; zero if it has none.
+    /// Returns the shard time at `now` for a shard that this store leads, or zero if it has no clock.
     pub fn leader_time(&self, shard: ShardId, now: Instant) -> u64 {
         self.clocks.get(&shard).copied().map_or(0, |mut clock| clock.at(now))
     }
 
-    /// The time that the log of `shard` must have before its view is pinned for a request that `arrived` then. Zero if
-    /// the leader knows that no key was overdue.
+    /// Returns the time that the log of `shard` must reach before a view is pinned for a request that arrived at
+    /// `arrived`. Returns zero if the leader knows that no key was overdue then.
     fn time_for_view(&self, shard: ShardId, arrived: Instant, replicas: &Replicas) -> u64 {
         let time = self.leader_time(shard, arrived);
         let overdue = time.saturating_sub(OVERDUE_MILLIS);
@@ -78,13 +79,15 @@ impl Ttls {
         if has_none { 0 } else { time }
     }
 
-    /// Whether a view of all that `shard` has applied may show a key that was overdue when a cut `arrived`.
+    /// Returns whether a view of the applied state of `shard` may show a key that was already overdue at `arrived`,
+    /// when a consistent snapshot was requested.
     pub fn may_show_overdue(&self, shard: ShardId, arrived: Instant, replicas: &Replicas) -> bool {
         let is_behind = |time| time < self.time_for_view(shard, arrived, replicas);
         self.has_gap(shard) || applied_time(shard, replicas).is_some_and(is_behind)
     }
 
-    /// The times of its shard for `read`. On a follower, `leader_time` came with the read index.
+    /// Returns the shard times that `read` needs to evaluate TTLs. On a follower, `leader_time` returns the time that
+    /// came with the read index.
     #[inline]
     pub fn read_times(
         &self,
@@ -99,13 +102,13 @@ impl Ttls {
         let leader_time = leader_time();
         let leads = replicas.group(shard).is_some_and(Group::leads);
         if clock.has_gap && leader_time.is_none() {
-            // Any key with a TTL may have expired during the gap, so a read that finds one is tried again.
+            // Any key with a TTL may have expired during the clock's gap, so a read that finds one must be retried.
             let logged_min = if matches!(read.op, Op::Export { .. }) { u64::MAX } else { 0 };
             return Times { now: None, overdue: u64::MAX, logged_min };
         }
         let now = if leads { Some(clock.at(now)) } else { leader_time };
         let overdue = clock.at(arrived).max(leader_time.unwrap_or(0)).saturating_sub(OVERDUE_MILLIS);
-        // A full disk takes no removal, and its leader still serves reads.
+        // On a full disk, treat no key as overdue: removals cannot be logged, and the leader must still serve reads.
         if leads && is_disk_full {
             return Times { now, ..Times::default() };
         }

@@ -1,4 +1,4 @@
-//! The wall clocks of this store and of its neighbours, which send theirs with each "alive" message.
+//! Tracks the wall clocks of this store and of its peers, which send theirs with each "alive" message.
 
 use std::collections::BTreeMap;
 
@@ -9,15 +9,16 @@ use crate::{
     types::{Instant, Shard, StoreId},
 };
 
-/// A clock that shows a time before the year 2020 has never been set, as on a machine that boots without a battery.
+/// The start of 2020 in Unix milliseconds. A clock that shows an earlier time is treated as never set, as on a machine
+/// that boots without a battery.
 const SET_FROM_MILLIS: u64 = 1_577_836_800_000;
 
 /// A reading of a wall clock.
 struct Reading {
     unix_millis: u64,
-    /// When it was taken or arrived.
+    /// When the reading was taken, or arrived from a peer.
     at: Instant,
-    /// The ticks since then.
+    /// The age of the reading in ticks.
     age: usize,
 }
 
@@ -30,7 +31,7 @@ impl WallClocks {
         self.0.insert(store, Reading { unix_millis, at: now, age: 0 });
     }
 
-    /// Forgets the readings of stores that have been silent for an election timeout, since their clocks may have stepped.
+    /// Drops readings that are older than an election timeout, since those clocks may have jumped meanwhile.
     pub fn tick(&mut self, election_ticks: usize) {
         self.0.retain(|_, reading| {
             reading.age += 1;
@@ -38,12 +39,14 @@ impl WallClocks {
         });
     }
 
-    /// The wall clock of `store` at `now`, if it is known.
+    /// Returns the wall clock of `store` at `now` in Unix milliseconds, extrapolated from its last reading, if there is
+    /// one.
     pub fn of_store(&self, store: StoreId, now: Instant) -> Option<u64> {
         self.0.get(&store).map(|reading| reading.unix_millis + now.since(reading.at).as_millis() as u64)
     }
 
-    /// The time by the voters of `shard`; `None` unless the clocks of a majority are known and set.
+    /// Returns bounds for the current Unix time from the voters of `shard`, or `None` unless a majority of their clocks
+    /// is known and set.
     pub fn of_voters(&self, shard: &Shard, now: Instant) -> Option<WallTime> {
         let known = shard.voters().filter_map(|peer| self.of_store(peer.store, now));
         let mut clocks: SmallVec<u64, 8> = known.filter(|clock| *clock >= SET_FROM_MILLIS).collect();
