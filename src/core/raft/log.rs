@@ -1,12 +1,13 @@
-//! The log and the hard state of a group: rows on disk. In memory are the terms of all entries, and those entries that
-//! are not applied yet. raft-rs needs older ones for followers that lag: it is told to ask again, and the next turn
-//! reads them from its view.
+//! The raft log and hard state of a group, stored as rows in the engine.
+//!
+//! Memory holds the terms of all entries, and the entries that are not applied yet. When raft-rs needs older entries
+//! for a lagging follower, it gets `LogTemporarilyUnavailable`, and the next turn reads them from disk.
 //!
 //! Invariants:
-//! - entries are contiguous from `truncated + 1`, and `recent` has the last ones;
-//! - memory and batch change together: rows of overwritten or truncated entries are removed in the batch that replaces
-//!   them;
-//! - `start` and the ends in `kept` ascend by the bytes of each entry.
+//! - entries are contiguous from `truncated + 1`, and `recent` holds a suffix of them;
+//! - memory and batch change together: the rows of overwritten or truncated entries are removed in the batch that
+//!   replaces them;
+//! - `start` and the end offsets in `kept` ascend by the size of each entry.
 
 use std::{cell::RefCell, collections::VecDeque};
 
@@ -26,30 +27,31 @@ use crate::{
     types::{ReplicaId, ShardId},
 };
 
-/// Implements raft-rs's `Storage`.
+/// The raft log and hard state of one replica. Implements the `Storage` trait of raft-rs.
 pub(super) struct Log {
     shard: ShardId,
     hard: HardState,
     conf: ConfState,
     truncated: u64,
     truncated_term: u64,
+    /// The term and end offset of each entry after `truncated`.
     kept: VecDeque<Kept>,
     /// The term of the last entry in `kept`, if there is one.
     last_term: u64,
-    /// The [offset](Self::offset) of `truncated`.
+    /// The byte [offset](Self::offset) at index `truncated`, where the retained log begins.
     start: u64,
     /// The entries that are not applied yet.
     recent: VecDeque<Entry>,
-    /// Applied entries that were read again, while raft-rs makes a message of them.
+    /// Applied entries that were read back from disk. They are held only while raft-rs builds a message from them.
     read: VecDeque<Entry>,
-    /// Reads of old entries that raft-rs has asked for, each once.
+    /// The deduplicated requests of raft-rs for entries that must be read from disk.
     wanted: RefCell<Vec<Wanted>>,
 }
 
-/// An entry on disk.
+/// The in-memory metadata of a log entry on disk.
 struct Kept {
     term: u64,
-    /// The offset after it.
+    /// The byte offset of the end of the entry.
     end: u64,
 }
 
@@ -59,13 +61,14 @@ impl Kept {
     }
 }
 
-/// The bytes that count for an entry. Its encoding is no longer.
+/// Returns the size charged for an entry, which is an upper bound of its encoded length.
 pub(super) fn entry_bytes(entry: &Entry) -> u64 {
     (entry.data.len() + entry.context.len()) as u64 + ENTRY_BYTES
 }
 
-/// Entries on disk that raft-rs asked for.
+/// A request from raft-rs for entries that are only on disk.
 pub(super) struct Wanted {
+    /// The index of the first requested entry.
     pub from: u64,
     /// Identifies the request for raft-rs.
     pub context: GetEntriesContext,
@@ -73,16 +76,16 @@ pub(super) struct Wanted {
 
 impl Wanted {
     fn is(&self, other: &Wanted) -> bool {
-        // raft-rs shows the follower only in this way.
+        // The context identifies the follower, but raft-rs exposes it only through `Debug`.
         self.from == other.from && format!("{:?}", self.context) == format!("{:?}", other.context)
     }
 }
 
-/// Bytes of an entry beside its data.
+/// The overhead in bytes charged for each entry, in addition to its payload.
 const ENTRY_BYTES: u64 = 64;
 
 impl Log {
-    /// Reads the log of `shard`, whose row is `row`.
+    /// Loads the log and hard state of `shard`, whose apply state is `row`.
     pub fn open(shard: ShardId, row: &GroupRow, view: &View) -> Result<Log, EngineError> {
         let hard = match view.get(Table::Hard, &group_key(shard))? {
             Some(bytes) => HardState::parse_from_bytes(&bytes).map_err(damaged)?,
@@ -118,8 +121,8 @@ impl Log {
         })
     }
 
-    /// Writes the hard state of a new group, see [`super::FIRST_INDEX`]. A replica without data may have voted before:
-    /// its term and vote stay.
+    /// Writes the initial hard state of a new group; see [`super::FIRST_INDEX`]. An uninitialised replica may already
+    /// have voted in a later term, in which case its term and vote are preserved.
     pub fn write_first(shard: ShardId, batch: &mut Batch) -> Result<(), EngineError> {
         let stored = batch.get(Table::Hard, &group_key(shard))?;
         planted!(LoseVoteOnSplit, let stored = None);
@@ -135,12 +138,12 @@ impl Log {
         Ok(())
     }
 
-    /// Writes the hard state of a group whose log begins after `index`, in `term`.
+    /// Writes the hard state of a group whose log begins after `index`, with `term` as its current term.
     pub fn write_beginning(shard: ShardId, term: u64, index: u64, batch: &mut Batch) {
         write_hard(shard, &HardState { term, commit: index, ..Default::default() }, batch);
     }
 
-    /// Removes every row of the log and the hard state.
+    /// Deletes all log entries and the hard state.
     pub fn erase(&self, batch: &mut Batch) {
         for index in self.truncated + 1..=self.last() {
             batch.delete(Table::Log, log_key(self.shard, index));
@@ -149,7 +152,7 @@ impl Log {
         batch.delete(Table::Hard, group_key(self.shard));
     }
 
-    /// As [`Self::erase`], for a log that cannot be opened.
+    /// Deletes all log entries and the hard state of `shard` without opening the log, which may be unreadable.
     pub fn erase_unopened(shard: ShardId, batch: &mut Batch) -> Result<(), EngineError> {
         let (first, end) = (log_key(shard, 0), log_key(ShardId(shard.0 + 1), 0));
         let rows = batch.scan(Table::Log, &first, &end)?;
@@ -167,7 +170,7 @@ impl Log {
         self.truncated
     }
 
-    /// Bytes of the entries that are kept.
+    /// Returns the total size of the retained entries in bytes.
     pub fn bytes(&self) -> u64 {
         self.end() - self.start
     }
@@ -176,13 +179,14 @@ impl Log {
         self.kept.back().map_or(self.start, |last| last.end)
     }
 
-    /// The bytes of all entries up to `index` since the log was opened, as far as it still has them or has them yet.
+    /// Returns the byte offset of the end of entry `index`, counted from the start of the log when it was opened.
+    /// `index` is clamped to the retained entries.
     pub fn offset(&self, index: u64) -> u64 {
         let count = index.min(self.last()).saturating_sub(self.truncated) as usize;
         count.checked_sub(1).map_or(self.start, |last| self.kept[last].end)
     }
 
-    /// The lowest index after which the log has no more than `limit` bytes.
+    /// Returns the lowest index to truncate at so that at most `limit` bytes remain.
     pub fn beyond(&self, limit: u64) -> u64 {
         if self.bytes() <= limit {
             return self.truncated;
@@ -191,7 +195,7 @@ impl Log {
         self.truncated + 1 + self.kept.partition_point(|entry| entry.end < first_kept) as u64
     }
 
-    /// Appends entries, and removes those that they replace.
+    /// Appends entries, and removes the conflicting suffix that they overwrite.
     pub fn append(&mut self, entries: Vec<Entry>, batch: &mut Batch) {
         let Some(first) = entries.first().map(|entry| entry.index) else { return };
         assert!(first > self.truncated && first <= self.last() + 1, "{}: a gap in the log", self.shard);
@@ -212,39 +216,40 @@ impl Log {
         }
     }
 
-    /// Entries up to `index` are applied, and their rows committed.
+    /// Evicts the entries up to `index` from memory. They must be applied, and their batch committed.
     pub fn forget_applied(&mut self, index: u64) {
         while self.recent.front().is_some_and(|entry| entry.index <= index) {
             self.recent.pop_front();
         }
     }
 
-    /// Whether raft-rs waits for entries from the disk.
+    /// Returns whether raft-rs is waiting for entries to be read from disk.
     pub fn is_waited_for(&self) -> bool {
         !self.wanted.borrow().is_empty()
     }
 
-    /// The entries that raft-rs waits for. It must be notified of each once it was [read](Self::read).
+    /// Takes the pending requests for entries on disk. The caller must [read](Self::read) each one and then notify
+    /// raft-rs.
     pub fn take_wanted(&mut self) -> Vec<Wanted> {
         std::mem::take(self.wanted.get_mut())
     }
 
-    /// Puts back one of [`Self::take_wanted`] that was not read, as the first of them.
+    /// Requeues a request from [`Self::take_wanted`] that was not served, at the front of the queue.
     pub fn want_again(&mut self, wanted: Wanted) {
         let all = self.wanted.get_mut();
         all.retain(|other| !other.is(&wanted));
         all.insert(0, wanted);
     }
 
-    /// Reads entries of about `bytes_max` into memory, in place of those that were read before.
+    /// Reads about `bytes_max` bytes of the requested entries into memory, replacing any that were read earlier.
     pub fn read(&mut self, wanted: &Wanted, bytes_max: u64, view: &View) -> Result<(), EngineError> {
         probe!(Raft, "a leader reads old entries from disk for a follower");
         self.read.clear();
         let mut bytes = 0;
-        // If they were removed meanwhile, raft-rs finds out when it asks again.
+        // If the entries have been compacted in the meantime, raft-rs finds out when it retries.
         for entry in entries_from(self.shard, wanted.from.max(self.truncated + 1), view)? {
             let entry = match entry {
-                // The follower asks for the rest when it has these.
+                // Stop at the first uncached entry. The rest is requested once the follower acknowledges these.
                 Err(EngineError::Cold(_)) if !self.read.is_empty() => break,
                 entry => entry?,
             };
@@ -257,11 +262,12 @@ impl Log {
         Ok(())
     }
 
-    /// Forgets what was read.
+    /// Frees the entries that were read back from disk.
     pub fn forget_read(&mut self) {
         self.read = VecDeque::new();
     }
 
+    /// Returns whether the committed entries among `entries` have the same terms as those in the log.
     fn same_terms(&self, entries: &[Entry]) -> bool {
         let committed = entries.iter().filter(|entry| entry.index <= self.hard.commit);
         committed.into_iter().all(|entry| self.term(entry.index).is_ok_and(|term| term == entry.term))
@@ -275,12 +281,12 @@ impl Log {
         self.write_hard(batch);
     }
 
-    /// Term and vote of the last hard state that went into a batch.
+    /// Returns the term and vote of the last hard state that was written to a batch.
     pub fn vote(&self) -> (u64, ReplicaId) {
         (self.hard.term, ReplicaId(self.hard.vote))
     }
 
-    /// raft-rs learnt a new commit index. It is written with the entries that are applied because of it.
+    /// Records a new commit index in memory. It is persisted together with the entries that are applied as a result.
     pub fn set_commit(&mut self, commit: u64) {
         self.hard.commit = commit;
     }
@@ -293,7 +299,7 @@ impl Log {
         write_hard(self.shard, &self.hard, batch);
     }
 
-    /// As [`Self::write_hard`], with a lower commit index.
+    /// Writes the hard state with its commit index lowered to `commit`.
     pub fn write_hard_up_to(&self, commit: u64, batch: &mut Batch) {
         assert!(commit <= self.hard.commit, "{}: {commit} is not committed", self.shard);
         write_hard(self.shard, &HardState { commit, ..self.hard.clone() }, batch);
@@ -303,8 +309,8 @@ impl Log {
         self.conf = conf;
     }
 
-    /// Removes entries up to `index`. They were applied in the same commit or an earlier one, so that no disk lacks
-    /// both entry and effect.
+    /// Removes the entries up to `index`. They must have been applied in this batch or an earlier one, so that a crash
+    /// cannot lose both an entry and its effect.
     pub fn truncate(&mut self, index: u64, batch: &mut Batch) {
         assert!(index <= self.last(), "{}: truncated past the end", self.shard);
         self.truncated_term = self.term(index).expect("the entry is in the log");
@@ -316,7 +322,7 @@ impl Log {
         self.forget_applied(index);
     }
 
-    /// A snapshot replaces the whole log.
+    /// Discards the whole log after a snapshot at `index` and `term` was installed.
     pub fn restart_from(&mut self, index: u64, term: u64, conf: ConfState, batch: &mut Batch) {
         for old in self.truncated + 1..=self.last() {
             batch.delete(Table::Log, log_key(self.shard, old));
@@ -331,7 +337,7 @@ impl Log {
     }
 }
 
-/// The commands in the log of `shard` that its replica on disk has not applied, in their order.
+/// Returns the encoded commands in the stored log of `shard` that are not applied yet, in log order.
 pub fn unapplied(shard: ShardId, view: &View) -> Result<Vec<Bytes>, EngineError> {
     let mut commands = Vec::new();
     let Some(row) = GroupRow::read(view, shard)? else { return Ok(commands) };
@@ -344,7 +350,7 @@ pub fn unapplied(shard: ShardId, view: &View) -> Result<Vec<Bytes>, EngineError>
     Ok(commands)
 }
 
-/// The entries on disk from `first` on.
+/// Iterates over the stored entries of `shard`, starting at index `first`.
 fn entries_from(
     shard: ShardId,
     first: u64,
@@ -411,7 +417,8 @@ impl Storage for Log {
         if index < self.truncated {
             return Err(Error::Store(StorageError::Compacted));
         }
-        // Terms never fall, so all entries have this one. raft-rs asks often, and `kept` is seldom in the cache.
+        // Fast path: terms never decrease, so if the first and last terms are equal, all entries have that term.
+        // raft-rs calls this often, and `kept` is rarely in the CPU cache.
         if self.truncated_term == self.last_term && index <= self.last() {
             return Ok(self.truncated_term);
         }
@@ -427,7 +434,8 @@ impl Storage for Log {
         Ok(self.last())
     }
 
-    /// An empty snapshot: the next turn fills the message from its view, which is no older.
+    /// Returns an empty placeholder snapshot. The next turn fills in the message from its view, which is at least as
+    /// recent.
     fn snapshot(&self, _request_index: u64, _to: u64) -> raft::Result<Snapshot> {
         let metadata = SnapshotMetadata {
             index: self.truncated,

@@ -1,18 +1,20 @@
-//! Consensus. This is the only module that uses raft-rs. A [`Group`] is a replica of a raft group with the [`Machine`]
-//! that its log drives. Shards and Prophet's metadata both use it, so there is one place where consensus can be wrong.
+//! Consensus, in the only module that uses raft-rs. A [`Group`] is one replica of a raft group, together with the state
+//! [`Machine`] that its log drives. Shards and Prophet's metadata both run on it, so consensus is implemented only
+//! once.
 //!
-//! A group is a value: `step` and `tick` take input, [`Group::ready`] fills a batch and gives messages,
-//! [`Group::advance`] confirms that the batch is committed.
+//! A group is a plain value. `step` and `tick` take input, [`Group::ready`] fills a write batch and returns messages,
+//! and [`Group::advance`] reports that the batch is committed.
 //!
-//! [`node`] owns raft-rs's state, and `node/deviations.rs` lists each place where we differ from it.
+//! [`node`] owns the state of raft-rs, and `node/deviations.rs` lists each place where we deviate from raft-rs.
 //!
 //! Invariants:
-//! - a message that depends on a write leaves after that write is durable. Only a leader's appends leave before (Raft
-//!   thesis 10.2.1). Applied data need no sync of their own: the log has them;
-//! - data, applied index, membership and rolling hash of a group change in one batch;
-//! - a leader proposes the removal of a voter only while most of the others are live;
-//! - each proposal and read gets a result, at the latest when role or term changes;
-//! - a group starts from a truncated log and a durable membership. So a new replica starts from a snapshot, and never
+//! - a message that depends on a write is sent only after that write is durable. The exception is a leader's appends
+//!   (Raft thesis 10.2.1). Applied data need no sync of their own, because they can be replayed from the log;
+//! - a group's data, applied index, membership and rolling hash change atomically, in one batch;
+//! - a leader proposes to remove a voter only while a majority of the remaining voters is live;
+//! - every proposal and read gets a result, at the latest when the role or term changes;
+//! - a group starts with a truncated log and a durable membership. A new replica therefore starts from a snapshot, and
+//!   never replays entries without knowing the membership.
 //!   replays a membership that it does not know.
 
 mod group;
@@ -38,201 +40,208 @@ use crate::{
     types::{Epoch, KeyRange, Peer, ReplicaId, RowChange, Shard},
 };
 
-/// Index and term at which the log of a new group is truncated. Above zero, so that no replica can be created from an
-/// empty log by entries alone (TiKV's `RAFT_INIT_LOG_INDEX`).
+/// The index and term at which the log of a new group is truncated. The value is above zero so that a new replica needs
+/// a snapshot, and cannot be built from log entries alone (TiKV's `RAFT_INIT_LOG_INDEX`).
 pub const FIRST_INDEX: u64 = 5;
 
-/// The state machine of a group.
+/// The replicated state machine that a raft group's log drives.
 pub trait Machine: Sized + Send + 'static {
     /// A replicated command.
     type Command: Serialize + DeserializeOwned + Debug;
-    /// The result of a command, for its proposer.
+    /// The result of applying a command, which is returned to its proposer.
     type Reply: Debug;
-    /// The effect of a command on the store around the machine. Each replica reports it.
+    /// A side effect of a command that the enclosing store must handle, such as a split. Every replica reports it.
     type Event: Debug;
 
-    /// Reads the machine from its row and its data.
+    /// Loads the state machine from its metadata `row` and the data in `view`.
     fn open(row: &[u8], view: &View) -> Result<Self, EngineError>;
 
-    /// The row that [`Self::open`] reads. It is small, since each apply writes it.
+    /// Encodes the metadata row that [`Self::open`] reads. The row must be small, because it is written whenever
+    /// entries are applied.
     fn row(&self) -> Vec<u8>;
 
-    /// Applies a committed command. The result depends on nothing but the command and the batch.
+    /// Applies a committed command. Must be deterministic: the result depends only on the command and the batch.
     fn apply(&mut self, command: Self::Command, batch: &mut Batch) -> Result<Self::Reply, EngineError>;
 
-    /// Takes back the commands since it had this `row`. If it `is_repeated`, the same commands come next, with the
-    /// same results. Only a machine with users' rows needs it.
+    /// Undoes the commands that were applied since the machine's metadata was `row`. If `is_repeated` is set, the same
+    /// commands are applied next, with the same results. Only a machine that stores user data needs to implement this.
     fn roll_back(&mut self, _row: &[u8], _is_repeated: bool) -> Result<(), EngineError> {
         unreachable!("it has no users' rows")
     }
 
-    /// Removes the row of `key`, which no replica can read. This is no command, see [`Group::discard`].
+    /// Removes the row of `key`, whose value is corrupt on every replica. The removal does not go through the log; see
+    /// [`Group::discard`].
     fn discard(&mut self, _key: &[u8], _batch: &mut Batch) -> Result<(), EngineError> {
         unreachable!("it has no long values")
     }
 
-    /// The shard whose keys this encoded command would add to the machine. The group applies it only after
-    /// [`Group::grant_claim`].
+    /// Returns the shard whose key range the encoded command would add to this machine, as a merge does. The group
+    /// applies such a command only after [`Group::grant_claim`].
     fn claim(&self, _command: &[u8]) -> Option<Shard> {
         None
     }
 
-    /// Applies an encoded command that a build of data format 6 has logged. The state afterwards is that of a replica
-    /// which applied it before its migration, see [`crate::migrate::format6`].
+    /// Applies an encoded command that was logged in data format 6. The resulting state equals that of a replica which
+    /// applied the command before migrating; see [`crate::migrate::format6`].
     fn apply_format6(&mut self, command: &[u8], batch: &mut Batch) -> Result<Self::Reply, EngineError> {
         self.apply(crate::wire::decode(command)?, batch)
     }
 
-    /// How the membership is to change, if this command changes it.
+    /// Returns the membership change that `command` requests, if any.
     fn membership(command: &Self::Command) -> Option<MemberChange>;
 
-    /// The worst that the command may do with the rows that it finds.
+    /// Returns the most expensive way in which `command` may use existing rows.
     fn row_use(_command: &Self::Command) -> RowUse {
         RowUse::Replaces
     }
 
-    /// Bytes of the rows that commands have read since the last call. Each entry ends with one.
+    /// Returns and resets the bytes of rows that commands have read. Called once at the end of each entry.
     fn take_bytes_read(&mut self) -> u64 {
         0
     }
 
-    /// Whether a membership command changed the membership. It is void if another change came first.
+    /// Returns whether a membership command took effect. The command is a no-op if another change was applied first.
     fn accepted(reply: &Self::Reply) -> bool;
 
-    /// The replica's store and role.
+    /// Returns the store and role of `replica`, or `None` if it is not a member.
     fn peer(&self, replica: ReplicaId) -> Option<Peer>;
 
-    /// The version of membership and range.
+    /// Returns the epoch, which is the version of the membership and the key range.
     fn epoch(&self) -> Epoch;
 
-    /// Its keys; `None` where there is only one machine of its kind.
+    /// Returns the machine's key range, or `None` if the machine is not sharded, like Prophet's metadata.
     fn range(&self) -> Option<&KeyRange>;
 
-    /// Takes out the events since the last call.
+    /// Drains the events that commands have produced since the last call.
     fn take_events(&mut self) -> Vec<Self::Event>;
 
-    /// Takes out the changes of clients' keys since the last call, for the simulator's checks.
+    /// Drains the changes made to user keys since the last call. The simulator checks them.
     fn take_changes(&mut self) -> impl Iterator<Item = RowChange> {
         std::iter::empty()
     }
 
-    /// Takes out the range that the last command has deleted, for the simulator's checks.
+    /// Takes the key range that the last command deleted, if any. The simulator checks it.
     fn take_deleted_range(&mut self) -> Option<KeyRange> {
         None
     }
 
-    /// Whether a command since the last call had the time of its proposal.
+    /// Returns whether any command applied since the last call carried a proposal timestamp.
     fn take_is_timed(&mut self) -> bool {
         false
     }
 
-    /// The content of a snapshot as of `view`, in which the machine's row is `row`. Where the rows travel on their own
-    /// it is `row` alone.
+    /// Encodes the payload of a raft snapshot as of `view`, in which the machine's metadata is `row`. Rows that are
+    /// streamed separately are not part of the payload.
     fn snapshot(row: &[u8], view: &View) -> Result<Vec<u8>, EngineError>;
 
-    /// Becomes the machine that [`Self::snapshot`] described. Rows that travelled on their own are in place.
+    /// Builds the machine from a payload of [`Self::snapshot`]. Rows that were streamed separately must already be
+    /// stored.
     fn install(snapshot: &[u8], batch: &mut Batch) -> Result<Self, EngineError>;
 
-    /// A hash of data and descriptor, equal on all replicas at the same index.
+    /// Returns a hash of the data and the descriptor, which is equal on all replicas at the same applied index.
     fn data_hash(&self) -> u64;
 }
 
-/// How a command uses the rows that it finds. A short command may find a long row, and an entry is applied as a whole.
-/// So this decides how many commands share an entry.
+/// How a command uses existing rows, which determines how many commands may share a log entry. A small command may read
+/// a large row, and an entry is applied atomically, so the size of the commands alone does not bound the work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RowUse {
-    /// It replaces or removes the row, so all such commands of an entry read no more than the machine has.
+    /// The command replaces or removes the row, so all such commands of an entry together read at most the machine's
+    /// data once.
     Replaces,
-    /// It may leave the row as it is, and the next command reads it again.
+    /// The command may leave the row unchanged, so the next command may read the same row again.
     Reads,
-    /// It may copy the old value into the batch or into its result, where it stays in memory until the turn ends.
+    /// The command may copy the old value into the batch or its result, where it stays in memory until the turn ends.
     Copies,
-    /// It brings the rows of another machine. It has an entry of its own, which may exceed `max-entry-bytes`.
+    /// The command carries the rows of another machine. It gets an entry of its own, which may exceed
+    /// `max-entry-bytes`.
     Brings,
 }
 
 /// A change of a group's membership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemberChange {
-    /// Add this peer, or give it this role.
+    /// Adds the peer, or changes the role of an existing member.
     Put(Peer),
-    /// Remove this replica.
+    /// Removes the replica from the group.
     Remove(ReplicaId),
 }
 
 /// The result of a proposal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome<R> {
-    /// It is applied, and durable on a majority.
+    /// The command was applied, and is durable on a quorum.
     Applied(R),
-    /// It did not happen and never will.
+    /// The command was not applied and never will be, so it is safe to retry.
     Refused(Refused),
-    /// It is in a log, and leadership was lost. The next leader may commit it or not.
+    /// Leadership was lost after the command was appended to the log. The next leader may or may not commit it.
     Unknown,
 }
 
-/// The reason why a proposal or a read was not taken.
+/// The reason why a raft group rejected a proposal or a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
-    /// This replica does not lead.
+    /// This replica is not the leader.
     #[error("not the leader")]
     NotLeader,
-    /// Too many requests wait, by number or by bytes.
+    /// Too many requests are pending, by count or by size.
     #[error("too many proposals or reads are waiting")]
     Overloaded,
-    /// Leadership is being handed over.
+    /// A leadership transfer is in progress.
     #[error("leadership is being handed over")]
     Transferring,
-    /// A leader does not remove itself: afterwards it could not tell the others that the removal is committed.
+    /// The leader was asked to remove itself. Once removed, it could not tell the followers that the removal is
+    /// committed.
     #[error("the leader does not remove itself")]
     IsLeader,
-    /// Another membership change is under way.
+    /// Another membership change is still pending.
     #[error("another membership change is under way")]
     ChangePending,
-    /// One command is larger than `max-entry-bytes`.
+    /// The command is larger than `max-entry-bytes`.
     #[error("larger than max-entry-bytes")]
     TooLarge,
-    /// Without this voter, too few of the others are live.
+    /// Removing the voter would leave the group without a live quorum.
     #[error("the group needs that voter for a live majority")]
     NeededVoter,
 }
 
-/// The settings of all groups of a node.
+/// The settings shared by all raft groups of a node.
 #[derive(Debug, Clone)]
 pub struct GroupConfig {
     /// Ticks between a leader's heartbeats.
     pub heartbeat_ticks: usize,
-    /// Ticks without a leader after which a follower campaigns. Each draws between this and twice this.
+    /// The minimum election timeout in ticks. Each replica picks a random timeout between this value and twice this
+    /// value.
     pub election_ticks: usize,
-    /// Bytes of entries in one append message.
+    /// The maximum bytes of entries in one append message.
     pub max_size_per_msg: u64,
-    /// Append messages on the way to one follower.
+    /// The maximum number of in-flight append messages per follower.
     pub max_inflight_msgs: usize,
-    /// Bytes of client commands that are batched into one entry.
+    /// The maximum bytes of client commands that are batched into one entry.
     pub batch_bytes_max: u64,
-    /// Bytes of one entry at the most.
+    /// The maximum size of one entry in bytes.
     pub max_entry_bytes: u64,
-    /// Entries that are kept behind the applied index.
+    /// The number of applied entries that log compaction retains.
     pub compact_threshold: u64,
-    /// Applied entries that are kept of those that every replica has.
+    /// The number of applied entries to retain even though every replica has them.
     pub keep_replicated: u64,
-    /// Bytes of entries over which fewer are kept.
+    /// The log size in bytes above which compaction retains fewer entries.
     pub compact_bytes: u64,
-    /// Proposals that may wait in a group.
+    /// The maximum number of pending proposals per group.
     pub proposals_max: usize,
-    /// Reads that may wait in a group.
+    /// The maximum number of pending reads per group.
     pub reads_max: usize,
-    /// Idle ticks after which a group goes quiet; zero is never.
+    /// The number of idle ticks after which a group quiesces. Zero disables quiescence.
     pub quiet_after_ticks: u64,
-    /// Whether a leader sends each new commit index at once. Otherwise followers learn it with the next append or
-    /// heartbeat, which saves them a turn for each write.
+    /// Whether a leader broadcasts each new commit index immediately. Otherwise followers learn it from the next append
+    /// or heartbeat, which saves them one turn per write.
     pub sends_commits: bool,
-    /// The length of a tick.
+    /// The duration of one tick.
     pub tick: Duration,
 }
 
 impl GroupConfig {
-    /// From the configuration file.
+    /// Takes the raft settings from the node's configuration.
     pub fn new(config: &crate::config::Config) -> GroupConfig {
         GroupConfig {
             heartbeat_ticks: config.raft.heartbeat_ticks,

@@ -1,5 +1,5 @@
-//! Requests that wait for their result: proposals by log index, reads by ReadIndex context. None waits beyond a change
-//! of role or term.
+//! Pending requests of a raft group: proposals by log index, and reads by ReadIndex context. All of them complete at
+//! the latest when the role or term changes.
 
 use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
@@ -12,7 +12,7 @@ use crate::{
     types::{Instant, ReplicaId},
 };
 
-/// Names a waiting request. The caller chooses it.
+/// Identifies a pending proposal or read. The caller chooses the value.
 pub type Token = u64;
 
 /// Proposals that are not applied yet.
@@ -20,8 +20,9 @@ pub type Token = u64;
 pub(super) struct Proposals {
     /// Encoded commands that are not in the log yet.
     pub queued: Vec<(Token, Vec<u8>, RowUse)>,
-    /// By index: the term in which the entry was appended here, and its proposals in order.
+    /// Appended proposals by log index: the term of the entry, and the tokens of its commands in order.
     in_log: BTreeMap<u64, (u64, Vec<Token>)>,
+    /// The total number of tokens in `in_log`.
     waiting: usize,
 }
 
@@ -30,7 +31,7 @@ impl Proposals {
         self.queued.len() + self.waiting
     }
 
-    /// The first index with a proposal that waits for its entry to be applied.
+    /// Returns the lowest log index that has a pending proposal.
     pub fn next_index(&self) -> Option<u64> {
         self.in_log.first_key_value().map(|(index, _)| *index)
     }
@@ -41,13 +42,13 @@ impl Proposals {
         assert!(before.is_none(), "two proposals at index {index}");
     }
 
-    /// The proposals in the entry with this index and term.
+    /// Returns the tokens of the proposals in the entry with this index and term.
     pub fn of(&self, index: u64, term: u64) -> &[Token] {
         self.in_log.get(&index).filter(|(proposed, _)| *proposed == term).map_or(&[], |(_, tokens)| tokens)
     }
 
-    /// The entry at `index` is applied. If it has another term, it has overwritten the entry that was proposed here.
-    /// That one can never be committed, so its proposals are refused.
+    /// Stops tracking the proposals at `index`, whose entry has been applied. If the applied entry has a different
+    /// term, it overwrote the proposed one. That entry can then never commit, so its proposals are rejected.
     pub fn end<R>(&mut self, index: u64, term: u64, outcomes: &mut Vec<(Token, Outcome<R>)>) {
         let Some((proposed, tokens)) = self.in_log.remove(&index) else { return };
         self.waiting -= tokens.len();
@@ -56,7 +57,8 @@ impl Proposals {
         }
     }
 
-    /// Leadership is over. The next leader may still commit proposals that are in the log; the others never happen.
+    /// Fails all pending proposals when leadership ends. Those in the log get an unknown outcome, because the next
+    /// leader may still commit them. Queued ones are rejected.
     pub fn give_up<R>(&mut self, outcomes: &mut Vec<(Token, Outcome<R>)>) {
         let queued = std::mem::take(&mut self.queued);
         outcomes.extend(queued.into_iter().map(|(token, ..)| (token, Outcome::Refused(Refused::NotLeader))));
@@ -67,44 +69,46 @@ impl Proposals {
     }
 }
 
-/// A round that asks the stores directly.
+/// A round of read confirmation that queries the other stores directly, bypassing raft-rs.
 pub(super) struct Direct {
     pub number: u64,
-    /// The tick before its beginning.
+    /// The last tick before the round began.
     pub tick: u64,
     pub tokens: Vec<Token>,
-    /// On a leader: the replicas that have its term.
+    /// On a leader: the replicas that have confirmed its term in this round.
     pub agreed: SmallVec<ReplicaId, 4>,
 }
 
-/// Reads that may not be answered yet.
+/// Pending reads, grouped by what they are waiting for.
 #[derive(Default)]
 pub(super) struct Reads {
-    /// Reads without a round of heartbeats.
+    /// Reads for which no confirmation round has started yet.
     pub queued: Vec<Token>,
-    /// By context, the oldest first: when the round began, and its reads.
+    /// In-flight ReadIndex rounds by context, oldest first. Each has its start time and its reads.
     pub asked: BTreeMap<Vec<u8>, (Instant, Vec<Token>)>,
-    /// By read index: when the oldest round began, and reads that a quorum has confirmed, until that index is applied.
+    /// Reads that a quorum has confirmed, by the read index that must be applied first. Each group has the start time
+    /// of its oldest round.
     confirmed: BTreeMap<u64, (Instant, Vec<Token>)>,
-    /// Confirmed reads whose rows are on their way from the disk.
+    /// Confirmed reads that are waiting for their rows to be read from disk.
     pub parked: BTreeSet<Token>,
-    /// The oldest first.
+    /// In-flight direct confirmation rounds, oldest first.
     direct: Vec<Direct>,
-    /// Whether rounds may ask the stores directly.
+    /// Whether reads may be confirmed directly between stores, bypassing raft-rs.
     pub may_be_direct: bool,
-    /// Whether such a round has failed for some of the queued reads.
+    /// Whether direct confirmation has failed for some of the queued reads, so that they need a ReadIndex round.
     has_fallen_back: bool,
-    /// The number of the last round.
+    /// The sequence number of the most recent round.
     pub counter: u64,
 }
 
 impl Reads {
-    /// Whether the next round may ask the stores directly. It does not while reads wait for one of raft's.
+    /// Returns whether the next round may use direct confirmation. It may not while reads depend on a ReadIndex round
+    /// of raft-rs.
     pub fn is_direct(&self) -> bool {
         self.may_be_direct && !self.has_fallen_back && self.asked.values().all(|(_, tokens)| tokens.is_empty())
     }
 
-    /// Starts a direct round for all queued reads, and gives its number.
+    /// Starts a direct confirmation round for all queued reads, and returns its sequence number.
     pub fn ask_directly(&mut self, tick: u64) -> u64 {
         self.counter += 1;
         let tokens = std::mem::take(&mut self.queued);
@@ -125,7 +129,8 @@ impl Reads {
         }
     }
 
-    /// Queues the reads of these direct rounds for one of raft's. Whether there are any.
+    /// Requeues the reads of the direct rounds that match `is_over`, to be confirmed by ReadIndex instead. Returns
+    /// whether any read was requeued.
     pub fn fall_back(&mut self, mut is_over: impl FnMut(&Direct) -> bool) -> bool {
         let before = self.queued.len();
         self.queued.extend(self.direct.extract_if(.., |round| is_over(round)).flat_map(|round| round.tokens));
@@ -133,13 +138,14 @@ impl Reads {
         self.queued.len() > before
     }
 
-    /// Whether reads wait for more than a direct round, or the turn that applies the entries up to `committed`.
+    /// Returns whether any read needs the group to keep ticking. Reads in a direct round do not, and neither do
+    /// confirmed reads whose index is at most `committed`.
     pub fn need_ticks(&self, committed: u64) -> bool {
         let lacks_entries = self.confirmed.last_key_value().is_some_and(|(index, _)| *index > committed);
         lacks_entries || !self.queued.is_empty() || self.asked.values().any(|(_, tokens)| !tokens.is_empty())
     }
 
-    /// The number of reads in direct rounds.
+    /// Returns the number of reads in direct confirmation rounds.
     pub fn len_direct(&self) -> usize {
         self.direct.iter().map(|round| round.tokens.len()).sum()
     }
@@ -152,8 +158,9 @@ impl Reads {
             + self.confirmed.values().map(|(_, tokens)| tokens.len()).sum::<usize>()
     }
 
-    /// Starts a round for all queued reads. The context is unique (replica, incarnation, counter) and used once,
-    /// because raft-rs matches late answers by context alone. It also says when the round began.
+    /// Starts a ReadIndex round for all queued reads, and returns its context. The context (replica, incarnation,
+    /// counter) is never reused, because raft-rs matches late responses by context alone. It also encodes the round's
+    /// start time.
     pub fn ask(&mut self, replica: u64, incarnation: u64, now: Instant) -> Vec<u8> {
         (self.counter, self.has_fallen_back) = (self.counter + 1, false);
         let context = [replica, incarnation, self.counter, now.0].map(u64::to_be_bytes).concat();
@@ -161,19 +168,21 @@ impl Reads {
         context
     }
 
-    /// The context of the round that a leader starts for a follower's context. The network may duplicate the follower's
-    /// request. Under the same context, late answers to its first round would confirm all reads that have come since.
+    /// Extends a follower's ReadIndex context with a counter, to make it unique on the leader. The network may
+    /// duplicate the follower's request. If the context were reused, late responses to the first round would confirm
+    /// all reads that have arrived since.
     pub fn round_for_follower(&mut self, context: &[u8]) -> Bytes {
         self.counter += 1;
         [context, &self.counter.to_be_bytes()].concat().into()
     }
 
-    /// The follower's context within one of [`Self::round_for_follower`].
+    /// Recovers the follower's original context from one that [`Self::round_for_follower`] returned.
     pub fn follower_context(round: &Bytes) -> Bytes {
         round.slice(..round.len() - size_of::<u64>())
     }
 
-    /// When the round of `context` began, if this incarnation began it.
+    /// Decodes the start time of a round from its `context`. Returns `None` unless this replica and incarnation started
+    /// the round.
     pub fn asked_at(replica: u64, incarnation: u64, context: &[u8]) -> Option<Instant> {
         let (words, rest) = context.as_chunks::<8>();
         let words: Vec<_> = words.iter().map(|word| u64::from_be_bytes(*word)).collect();
@@ -183,22 +192,22 @@ impl Reads {
         }
     }
 
-    /// The reads of the round with this context, until it is confirmed.
+    /// Returns the reads of the unconfirmed round with this context.
     pub fn of_round(&self, context: &[u8]) -> &[Token] {
         self.asked.get(context).map_or(&[], |(_, tokens)| tokens)
     }
 
-    /// When the oldest unconfirmed round began.
+    /// Returns the start time of the oldest unconfirmed ReadIndex round.
     pub fn oldest(&self) -> Option<Instant> {
         self.asked.first_key_value().map(|(_, (at, _))| *at)
     }
 
-    /// When the oldest round began whose reads are not answered.
+    /// Returns the start time of the oldest round whose reads are still unconfirmed or waiting for their read index.
     pub fn oldest_unanswered(&self) -> Option<Instant> {
         self.asked.values().chain(self.confirmed.values()).map(|(at, _)| *at).min()
     }
 
-    /// All unconfirmed rounds count as begun `now`.
+    /// Resets the start time of all unconfirmed rounds to `now`.
     pub fn count_anew(&mut self, now: Instant) {
         self.asked.values_mut().for_each(|(at, _)| *at = now);
     }
@@ -210,14 +219,15 @@ impl Reads {
         }
     }
 
-    /// A parked read is due again once `index` is applied, unless it was given up.
+    /// Unparks a read, which becomes ready again once `index` is applied. Does nothing if the read was aborted in the
+    /// meantime.
     pub fn resume(&mut self, token: Token, index: u64, now: Instant) {
         if self.parked.remove(&token) {
             self.confirm_one(token, index, now);
         }
     }
 
-    /// A read needs no round, and is due once `index` is applied.
+    /// Adds a read that needs no confirmation round, and that becomes ready once `index` is applied.
     pub fn confirm_one(&mut self, token: Token, index: u64, now: Instant) {
         self.confirmed.entry(index).or_insert((now, Vec::new())).1.push(token);
     }
@@ -226,7 +236,7 @@ impl Reads {
         self.confirmed.first_key_value().is_some_and(|(index, _)| *index <= applied)
     }
 
-    /// The reads that can be answered on a view in which `applied` is applied.
+    /// Removes and returns the confirmed reads whose read index is at most `applied`.
     pub fn due(&mut self, applied: u64) -> Vec<Token> {
         let mut due = Vec::new();
         while let Some(first) = self.confirmed.first_entry().filter(|first| *first.key() <= applied) {
@@ -236,12 +246,13 @@ impl Reads {
         due
     }
 
+    /// Removes all pending reads and returns their tokens, so that the caller can reject them.
     pub fn give_up(&mut self) -> Vec<Token> {
         self.fall_back(|_| true);
         self.give_up_indirect()
     }
 
-    /// As [`Self::give_up`], but direct rounds go on.
+    /// Removes and returns all pending reads, except for those in direct confirmation rounds.
     pub fn give_up_indirect(&mut self) -> Vec<Token> {
         self.has_fallen_back = false;
         let queued = std::mem::take(&mut self.queued).into_iter();

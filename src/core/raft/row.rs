@@ -1,4 +1,4 @@
-//! A group's row: the applied state, which must change as one.
+//! The persisted apply state of a replica. It is stored in a single row, so that it changes atomically.
 
 use bytes::Bytes;
 use raft::eraftpb::ConfState;
@@ -11,34 +11,36 @@ use crate::{
     wire::{decode, encode},
 };
 
-/// Written in the batch that applies entries, truncates the log or installs a snapshot.
+/// The persisted apply state of a replica. It is written in the same batch that applies entries, truncates the log or
+/// installs a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupRow {
-    /// The replica on this store.
+    /// The id of this store's replica.
     pub replica: ReplicaId,
-    /// The `conf_ver` of the leader or candidate that first counted on this replica. Only a later membership without
-    /// the replica removes it.
+    /// The `conf_ver` of the leader or candidate whose message created this replica. Only a later membership that
+    /// excludes the replica may remove it.
     pub first_conf_ver: u64,
-    /// The last applied entry's index; zero before the first snapshot.
+    /// The index of the last applied entry, or zero before the first snapshot.
     pub applied: u64,
-    /// Its term.
+    /// The term of the last applied entry.
     pub applied_term: u64,
-    /// A hash over all applied entries. It shows an entry that was applied twice even if the data are the same.
+    /// A rolling hash over all applied entries. It reveals an entry that was applied twice, even if the data are
+    /// unchanged.
     pub rolling: u64,
-    /// The last entry that is no longer in the log.
+    /// The index of the last entry that was compacted out of the log.
     pub truncated: u64,
-    /// Its term.
+    /// The term of the last compacted entry.
     pub truncated_term: u64,
-    /// The voters.
+    /// The replica ids of the voters.
     pub voters: Vec<u64>,
-    /// The learners.
+    /// The replica ids of the learners.
     pub learners: Vec<u64>,
-    /// The machine's own row; empty before the first snapshot.
+    /// The state machine's encoded metadata. Empty before the first snapshot.
     pub machine: Bytes,
 }
 
 impl GroupRow {
-    /// A replica that waits for its first snapshot.
+    /// Returns the state of an empty replica that waits for its first snapshot.
     pub fn uninitialised(replica: ReplicaId, first_conf_ver: u64) -> GroupRow {
         GroupRow {
             replica,
@@ -54,12 +56,12 @@ impl GroupRow {
         }
     }
 
-    /// Whether the replica is a member of its group, by its own log.
+    /// Returns whether the replica belongs to its group, according to the membership that it has applied.
     pub fn is_member(&self) -> bool {
         self.voters.contains(&self.replica.0) || self.learners.contains(&self.replica.0)
     }
 
-    /// The first replica of a new group whose first members are `peers`.
+    /// Returns the initial state of a replica in a new group whose members are `peers`.
     pub fn first(replica: ReplicaId, peers: &[Peer], machine: Vec<u8>) -> GroupRow {
         let of = |role| peers.iter().filter(|peer| peer.role == role).map(|peer| peer.replica.0).collect();
         GroupRow {
@@ -76,18 +78,18 @@ impl GroupRow {
         }
     }
 
-    /// Whether this replica has data: from the start, or from a snapshot.
+    /// Returns whether the replica has data, either since its group was created or from a snapshot.
     pub fn is_initialised(&self) -> bool {
         !self.machine.is_empty()
     }
 
-    /// The row of `shard`, if there is a replica of it.
+    /// Reads the apply state of `shard`. Returns `None` if this store has no replica of it.
     pub fn read(view: &View, shard: ShardId) -> Result<Option<GroupRow>, EngineError> {
         let row = view.get(Table::Group, &group_key(shard))?;
         row.map(|row| Ok(decode(&row)?)).transpose()
     }
 
-    /// Puts the row into the batch.
+    /// Writes this state to `batch`.
     pub fn write(&self, shard: ShardId, batch: &mut Batch) {
         assert!(self.truncated <= self.applied, "the log of {shard} was truncated past what is applied");
         batch.write(Table::Group, &shard_key(shard), Some(encode(self).into()));

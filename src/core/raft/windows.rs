@@ -1,6 +1,7 @@
-//! The bytes that a store may have on their way to each other store, over all its shards. A window is what the receiver
-//! has acknowledged in about an election time-out. So it grows until it fills a fast or a long link, and a narrow link
-//! never has much more in its queues than it carries in that time.
+//! Send windows, which limit the bytes that a store has in flight to each other store, across all shards.
+//!
+//! A window equals the bytes that the receiver acknowledged in about the last election timeout. It therefore grows
+//! until it fills a fast or high-latency link, while a slow link never queues much more than it can carry in that time.
 
 use std::collections::BTreeMap;
 
@@ -9,38 +10,40 @@ use crate::{
     types::StoreId,
 };
 
-/// The window of a store that has acknowledged little.
+/// The smallest send window in bytes. It applies to a store that has acknowledged little recently.
 pub(crate) const WINDOW_MIN: Threshold<u64> = threshold!("window-bytes", 128 << 10);
-/// The largest window. The queue of a connection holds more.
+/// The largest send window in bytes. A connection's send queue holds more than this.
 const WINDOW_MAX: u64 = 16 << 20;
-/// The share of a shard is at least this part of the least window.
+/// Each shard gets at least `WINDOW_MIN` divided by this value as its share of a window.
 const SHARE_PART: u64 = 8;
 
+/// The flow control state for one destination store.
 #[derive(Clone, Copy, Default)]
 struct Link {
-    /// Acknowledged bytes. Old ones fade.
+    /// The bytes that the store has acknowledged recently. The count decays on each tick.
     acknowledged: u64,
-    /// The replicas there that lacked entries at the last tick, and those that have been counted in this one.
+    /// The number of followers on that store that lacked entries at the last tick.
     behind: u64,
+    /// The number of such followers counted so far in the current tick.
     counted: u64,
 }
 
-/// The windows of one store.
+/// The send windows of this store, one per destination store.
 #[derive(Default)]
 pub(crate) struct Windows(BTreeMap<StoreId, Link>);
 
 impl Windows {
-    /// The window for `store`.
+    /// Returns the send window for `store`, in bytes.
     pub fn of(&self, store: StoreId) -> u64 {
         self.0.get(&store).map_or(0, |link| link.acknowledged).min(WINDOW_MAX).max(WINDOW_MIN.get())
     }
 
-    /// `store` has acknowledged so many more bytes.
+    /// Records that `store` has acknowledged `bytes` more bytes.
     pub fn acknowledge(&mut self, store: StoreId, bytes: u64) {
         self.0.entry(store).or_default().acknowledged += bytes;
     }
 
-    /// Counts a follower on `store` in this tick, and gives its share of the window.
+    /// Records the progress of one follower on `store` for this tick, and returns its share of the window in bytes.
     pub(super) fn share(&mut self, store: StoreId, acknowledged: u64, is_behind: bool) -> u64 {
         let window = self.of(store);
         let link = self.0.entry(store).or_default();
@@ -49,7 +52,7 @@ impl Windows {
         (window / link.behind.max(1)).max(WINDOW_MIN.get() / SHARE_PART)
     }
 
-    /// All followers of this tick are counted.
+    /// Finishes a tick after all followers have been counted, and decays the acknowledged bytes.
     pub fn end_tick(&mut self, election_ticks: u64) {
         self.0.retain(|_, link| {
             link.acknowledged -= link.acknowledged.div_ceil(election_ticks);

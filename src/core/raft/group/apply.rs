@@ -1,10 +1,10 @@
-//! Applies committed entries to the machine, each as a whole or not at all.
+//! Applies committed entries to the state machine. Each entry is applied atomically.
 
 use super::*;
 use crate::wire::Sharing;
 
 impl<M: Machine> Group<M> {
-    /// Says whether the group's row has to be written.
+    /// Applies as many of `entries` as possible, and defers the rest. Returns whether the apply state must be written.
     pub(super) fn apply(
         &mut self,
         entries: Vec<Entry>,
@@ -24,7 +24,8 @@ impl<M: Machine> Group<M> {
         while let Some(entry) = entries.next() {
             assert_eq!(entry.index, self.row.applied + 1, "{}: applied out of order", self.shard);
             let (savepoint, outcomes, facts) = (batch.savepoint(), out.outcomes.len(), out.facts.len());
-            // A grant and the end of a stall hold for one try, and a recovery applies its whole log in one go.
+            // Block on the disk if the entry cannot be deferred: a granted claim and the retry of a stall are valid for
+            // one attempt only, and a recovery applies its whole log in one turn.
             let is_only_try = is_granted || stall.is_some() || self.has_left;
             let patience = if is_only_try { Patience::Waits } else { self.unapplied.patience() };
             let applied = patience.run(|| {
@@ -38,7 +39,7 @@ impl<M: Machine> Group<M> {
                     EngineError::DamagedValue(key) => self.unapplied.stall_at(key, stall.take()),
                     error => return Err(error),
                 }
-                // An entry is applied as a whole, so its earlier commands are taken back.
+                // Entries are applied atomically, so roll back the commands of this entry that already ran.
                 batch.roll_back(savepoint);
                 out.outcomes.truncate(outcomes);
                 out.facts.truncate(facts);
@@ -59,13 +60,13 @@ impl<M: Machine> Group<M> {
         Ok(true)
     }
 
-    /// Leaves committed entries to the next turn.
+    /// Defers committed entries to the next turn.
     #[cold]
     fn put_off(&mut self, entries: Vec<Entry>) {
         self.unapplied.put_off(entries, self.config.compact_bytes.min(APPLY_BYTES_MAX.get()));
     }
 
-    /// Applies the entry, unless it claims keys that are not granted.
+    /// Applies one entry, unless it claims a key range that has not been granted.
     fn apply_entry(
         &mut self,
         entry: &Entry,
@@ -85,7 +86,7 @@ impl<M: Machine> Group<M> {
             self.unapplied.wait_for(claim);
             return Ok(());
         }
-        // They stay with the group until the whole entry is applied, since it may stall.
+        // Leave the proposals registered until the whole entry is applied, because it may still stall.
         let mut tokens = self.proposals.of(entry.index, entry.term).iter().copied();
         let (shard, replica, index) = (self.shard, self.row.replica, entry.index);
         let _sharing = Sharing::of(&entry.data);
@@ -104,7 +105,7 @@ impl<M: Machine> Group<M> {
             if let Some(range) = machine.take_deleted_range() {
                 out.facts.push(Fact::RangeDeleted { shard, replica, index, command, epoch: machine.epoch(), range });
             }
-            // The values of format 6 all have one version, so no model could follow their changes.
+            // Skip format 6: its values all have the same version, so the simulator's model cannot track their changes.
             let mut steps = BTreeMap::new();
             for change in machine.take_changes().filter(|_| self.has_observer && !is_format6) {
                 let step = *steps.entry(change.key.clone()).and_modify(|step| *step += 1).or_insert(0);
@@ -114,14 +115,14 @@ impl<M: Machine> Group<M> {
                 let conf = change_membership(&mut self.raft, entry)?;
                 self.row.set_conf_state(&conf);
                 if self.raft.state == StateRole::Leader {
-                    // The first heartbeat creates a new replica on its store.
+                    // Send a heartbeat immediately, because the first one creates a new replica on its store.
                     self.raft.ping();
                 }
             }
             out.outcomes.extend(tokens.next().map(|token| (token, Outcome::Applied(reply))));
         }
         self.proposals.end(entry.index, entry.term, &mut out.outcomes);
-        // The entry's own bytes are free: a follower must apply plain writes as fast as it takes them.
+        // Do not charge the entry's own size, so that a follower applies plain writes as fast as it receives them.
         let beyond = machine.take_bytes_read().saturating_sub(entry.data.len() as u64);
         self.unapplied.count_row_reads(beyond);
         if machine.take_is_timed() {
@@ -129,7 +130,8 @@ impl<M: Machine> Group<M> {
         }
         let events = machine.take_events();
         if !events.is_empty() && self.raft.state == StateRole::Leader {
-            // Followers split at once, rather than with the next write.
+            // Broadcast the commit index, so that followers apply an event such as a split now instead of with the next
+            // write.
             self.raft.broadcast_commit();
         }
         out.events.extend(events);
@@ -160,7 +162,7 @@ fn change_membership(raft: &mut Node, entry: &Entry) -> Result<ConfState, Engine
     raft.apply_conf_change(&change).map_err(|error| damaged(error.to_string()))
 }
 
-/// The hash over all entries up to this one.
+/// Extends the rolling hash `before` with `entry`.
 fn roll(before: u64, entry: &Entry) -> u64 {
     let stamp = [before, entry.index, entry.term].map(u64::to_be_bytes);
     xxh3_64_with_seed(&entry.data, xxh3_64_with_seed(&entry.context, xxhash_rust::xxh3::xxh3_64(stamp.as_flattened())))

@@ -1,6 +1,6 @@
-//! The committed entries that are not applied yet, and the reasons for which they wait: the turn has read its share of
-//! rows, the next entry [claims](crate::raft::Machine::claim) keys, or it needs a [cold row](super::cold) or a
-//! [damaged value](super::stall).
+//! The queue of committed entries that are not applied yet. Entries wait when the turn has used up its budget for
+//! reading rows, or when the next entry [claims](crate::raft::Machine::claim) a key range, needs an [uncached
+//! row](super::cold), or needs a [corrupt value](super::stall).
 
 use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType};
@@ -11,65 +11,69 @@ use crate::{
     types::Shard,
 };
 
-/// After so many misses an entry waits for the disk, since the caches may be too small for all its rows.
+/// The number of cache misses after which an entry blocks on the disk, because the caches may be too small for all its
+/// rows.
 const MISSES_MAX: u8 = 3;
-/// Entries whose rows are read together at most.
+/// The maximum number of entries whose rows are prefetched together.
 const WINDOW_MAX: usize = 1024;
 
 pub(super) struct ApplyQueue {
-    /// Those that the last turn has put off, and then those that raft-rs has reported since.
+    /// The entries to apply: those deferred by the last turn, followed by those committed since.
     entries: Vec<Entry>,
-    /// Bytes of old rows that the entries of this turn may still read, beyond their own length.
+    /// The remaining bytes of existing rows that this turn's entries may read, in addition to their own size.
     row_bytes_left: u64,
-    /// Whether the last turn has put off so many entries that a follower takes no more.
+    /// Whether the last turn deferred so many entries that a follower must stop accepting new ones.
     has_backlog: bool,
-    /// The shard whose keys the next entry needs.
+    /// The shard whose key range the next entry claims, while the claim is not granted.
     claim: Option<Box<Shard>>,
-    /// Whether the next turn may apply that entry.
+    /// Whether the next entry's claim is granted for the next turn.
     is_granted: bool,
     stall: Option<Box<Stall>>,
-    /// Whether the store reads cold rows for it. Otherwise each entry waits for the disk.
+    /// Whether entries that need uncached rows are deferred while the store prefetches them. Otherwise applying blocks
+    /// on the disk.
     puts_off_cold: bool,
     cold: Cold,
-    /// The number of times that the next entry has missed a row.
+    /// The number of cache misses that the next entry has had.
     misses: u8,
     /// The number of entries whose rows the next prefetch reads.
     window: usize,
 }
 
-/// What has become of the prefetch for an entry.
+/// The outcome of prefetching the rows that an entry needs.
 #[derive(Clone, Copy)]
 pub(crate) enum Prefetch {
     Done,
-    /// It takes too long, so the next try waits for the disk.
+    /// The prefetch is taking too long, so the next attempt blocks on the disk.
     Hangs,
-    /// The store has put it off, so the miss does not count.
+    /// The store postponed the prefetch, so the cache miss does not count.
     NotBegun,
 }
 
-/// Whether the next entry waits for cold rows.
+/// The state of the prefetch of uncached rows for the next entry.
 enum Cold {
     No,
-    /// It has missed this row, and the store does not know yet.
+    /// The entry had this cache miss, which the store has not taken yet.
     Missed(Box<Miss>),
     Reading,
 }
 
-/// The next committed entry needs the damaged value of `key`.
+/// The state of a replica that cannot apply its next committed entry, because the value of `key` is corrupt.
 pub(super) struct Stall {
     key: Bytes,
-    /// Whether the next turn tries again.
+    /// Whether the next turn retries the entry.
     may_retry: bool,
-    /// Whether it waits for a snapshot instead of the value. Its log must not grow, or no snapshot would cover it.
+    /// Whether the replica is waiting for a snapshot instead of a repaired value. Its log must then not grow, or no
+    /// snapshot would cover it.
     needs_snapshot: bool,
-    /// Whether it appends despite a backlog, since the deletion of a lost value is behind that in the leader's log.
+    /// Whether the replica keeps appending despite a backlog, because the deletion of a lost value comes later in the
+    /// leader's log.
     awaits_deletion: bool,
-    /// Whether the next try removes the row first.
+    /// Whether the next attempt must first remove the corrupt row.
     must_discard: bool,
 }
 
 impl Stall {
-    /// The key whose row this try removes before it applies the entry.
+    /// Returns the key whose row must be removed before the entry is retried, if any.
     pub fn key_to_discard(&self) -> Option<&Bytes> {
         self.must_discard.then_some(&self.key)
     }
@@ -101,25 +105,25 @@ impl ApplyQueue {
         if self.entries.is_empty() { self.entries = entries } else { self.entries.extend(entries) }
     }
 
-    /// Whether a turn could apply an entry.
+    /// Returns whether a turn could apply an entry.
     #[inline]
     pub fn has_work(&self) -> bool {
         !self.entries.is_empty() && !self.waits_for_store()
     }
 
-    /// Whether the next entry needs keys or rows that the store has not given yet.
+    /// Returns whether the next entry is waiting for the store to grant a claim, prefetch rows or repair a value.
     #[inline]
     fn waits_for_store(&self) -> bool {
         self.claim.is_some() || self.is_cold() || self.stall.as_ref().is_some_and(|stall| !stall.may_retry)
     }
 
-    /// Whether this turn applies no further entry.
+    /// Returns whether this turn must stop applying entries.
     #[inline]
     pub fn is_blocked(&self) -> bool {
         self.row_bytes_left == 0 || self.waits_for_store()
     }
 
-    /// Whether the entry that was just tried stays unapplied.
+    /// Returns whether the entry that was just attempted remains unapplied.
     #[inline]
     pub fn has_refused_entry(&self) -> bool {
         self.claim.is_some() || self.is_cold() || self.stall.is_some()
@@ -130,14 +134,14 @@ impl ApplyQueue {
         std::mem::take(&mut self.entries)
     }
 
-    /// Whether the claim of the first entry is granted. A grant holds for one turn.
+    /// Starts a turn, and returns whether the first entry's claim is granted. A grant is valid for one turn only.
     #[inline]
     pub fn begin_turn(&mut self) -> bool {
         self.has_backlog = false;
         std::mem::take(&mut self.is_granted)
     }
 
-    /// Leaves entries of this turn to the next one. More than `backlog_bytes` of them are a backlog.
+    /// Defers `entries` to the next turn. They count as a backlog if they exceed `backlog_bytes`.
     #[cold]
     pub fn put_off(&mut self, entries: Vec<Entry>, backlog_bytes: u64) {
         assert!(self.entries.is_empty(), "entries are applied in order");
@@ -151,13 +155,14 @@ impl ApplyQueue {
         self.entries = entries;
     }
 
-    /// A snapshot takes the place of the first `covered` entries, and so ends their waits.
+    /// Drops the first `covered` entries, which a snapshot has replaced, and clears whatever they were waiting for.
     pub fn skip(&mut self, covered: usize) {
         self.entries.drain(..covered);
         (self.claim, self.stall, self.cold) = (None, None, Cold::No);
     }
 
-    /// Whether a follower drops the entries of its leader, which sends them again. They would stay in memory.
+    /// Returns whether a follower must drop incoming entries, which would otherwise pile up in memory. The leader
+    /// resends them later.
     #[inline]
     pub fn is_closed(&self) -> bool {
         match &self.stall {
@@ -182,7 +187,7 @@ impl ApplyQueue {
     }
 }
 
-/// Cold rows.
+/// Prefetching of uncached rows.
 impl ApplyQueue {
     #[inline]
     pub fn put_off_cold_entries(&mut self) {
@@ -198,12 +203,12 @@ impl ApplyQueue {
         !matches!(self.cold, Cold::No)
     }
 
-    /// The entries whose rows the next prefetch reads.
+    /// Returns the entries whose rows the next prefetch should read.
     pub fn ahead(&self) -> impl Iterator<Item = &Entry> {
         self.entries.iter().filter(|entry| entry.get_entry_type() == EntryType::EntryNormal).take(self.window)
     }
 
-    /// That of the reads of the next entry.
+    /// Returns the blocking mode for the reads that the next entry makes.
     #[inline]
     pub fn patience(&self) -> Patience {
         if self.puts_off_cold && self.misses < MISSES_MAX { Patience::Fails } else { Patience::Waits }
@@ -214,12 +219,13 @@ impl ApplyQueue {
         self.misses = 0;
     }
 
-    /// The entry under way has missed a row.
+    /// Defers the current entry after a cache miss, and adapts the size of the prefetch window.
     #[cold]
     pub fn wait_for_row(&mut self, miss: Box<Miss>) {
         probe!(Raft, "an entry is put off until its cold rows are read");
         self.cold = Cold::Missed(miss);
-        // A prefetch that exceeds the caches evicts its own first rows, and each entry of a backlog would repeat it.
+        // Shrink the window on repeated misses. A prefetch larger than the caches evicts its own first rows, and every
+        // entry of a backlog would repeat it.
         self.window = if self.misses == 0 { WINDOW_MAX.min(2 * self.window) } else { self.window.div_ceil(4) };
         self.misses += 1;
     }
@@ -243,7 +249,7 @@ impl ApplyQueue {
     }
 }
 
-/// Claims.
+/// Claims on key ranges.
 impl ApplyQueue {
     #[inline]
     pub fn claim(&self) -> Option<&Shard> {
@@ -259,9 +265,10 @@ impl ApplyQueue {
     }
 }
 
-/// Stalls. Without one, the methods that change it do nothing.
+/// Stalls on corrupt values. The setters do nothing unless the queue is stalled.
 impl ApplyQueue {
-    /// The entry under way has met the damaged value of `key`. `earlier` is the stall that this try was to end.
+    /// Stalls the queue because the current entry needs the corrupt value of `key`. `earlier` is the previous stall, if
+    /// this attempt was a retry.
     #[cold]
     pub fn stall_at(&mut self, key: Bytes, earlier: Option<Box<Stall>>) {
         probe!(Damage, "a replica stalls at an entry that needs a damaged value");
@@ -270,7 +277,7 @@ impl ApplyQueue {
         self.stall = Some(Box::new(stall));
     }
 
-    /// Ends the stall for a further try.
+    /// Clears and returns the stall, so that the entry can be retried.
     #[inline]
     pub fn take_stall(&mut self) -> Option<Box<Stall>> {
         self.stall.take()
@@ -303,7 +310,7 @@ impl ApplyQueue {
         }
     }
 
-    /// The next try removes the damaged row first.
+    /// Schedules a retry that first removes the corrupt row.
     pub fn retry_without_row(&mut self) {
         if let Some(stall) = &mut self.stall {
             (stall.may_retry, stall.must_discard) = (true, true);

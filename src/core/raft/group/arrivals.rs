@@ -1,9 +1,10 @@
-//! The time at which entries arrived. A follower applies an entry when it hears of the commit, which may be a heartbeat
-//! later. If it counted the time of its shard from then, each change of the leader would lose that much.
+//! Records when entries arrive at a follower. A follower applies an entry only when it learns of the commit, which may
+//! be a heartbeat later. If the shard's clock counted from that moment, it would fall behind by that delay on every
+//! leader change.
 
 use super::*;
 
-/// An append of the leader of `term`. It proves that this leader had its entries up to `index` by the time `at`.
+/// The arrival of an append. It proves that the leader of `term` had its entries up to `index` by the time `at`.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Arrival {
     term: u64,
@@ -12,7 +13,8 @@ pub(super) struct Arrival {
 }
 
 impl<M: Machine> Group<M> {
-    /// `message` arrives `now`. The last two appends are kept, since the second reports the commit of the first.
+    /// Records that `message` arrived at `now`, if it is an append with entries. The last two appends are kept, because
+    /// each append reports the commit of the previous one.
     pub fn note_arrival(&mut self, message: &Message, now: Instant) {
         if let Some(last) = message.entries.last().filter(|_| message.get_msg_type() == MessageType::MsgAppend) {
             self.arrivals = [self.arrivals[1], Arrival { term: message.term, index: last.index, at: now }];
@@ -20,8 +22,8 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// The earliest time that is known to lie after the proposal of this entry. `None` if the replica had the entry
-    /// before it was opened.
+    /// Returns the earliest time known to be after the proposal of the given entry. Returns `None` if there is no such
+    /// record, for example if the replica had the entry before it was opened.
     pub fn arrival_of(&self, index: u64, term: u64) -> Option<Instant> {
         if index < self.first_arrived {
             return None;

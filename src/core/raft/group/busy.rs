@@ -1,22 +1,23 @@
-//! A leader whose followers acknowledge its appends needs no heartbeats: each append says that it lives, and each
-//! acknowledgement answers a [round](super::rounds). With a thousand shards, heartbeats would outnumber the appends.
+//! Suppresses heartbeats while followers are acknowledging appends. Each append proves that the leader is alive, and
+//! each acknowledgement counts as the response to a [heartbeat round](super::rounds). With a thousand shards,
+//! heartbeats would otherwise outnumber appends.
 //!
-//! A follower still hears of its leader within half an election time-out.
+//! A follower still hears from its leader within half an election timeout.
 
 use super::*;
 use crate::probe::probe;
 
-/// The growth of a leader's log.
+/// Tracks the growth of a leader's log over recent ticks.
 #[derive(Default)]
 pub(super) struct Growth {
-    /// The last index and the time at the tick before the last one, and at the last one.
+    /// The last log index and the time at each of the last two ticks, oldest first.
     at_ticks: [(u64, Instant); 2],
-    /// The last tick that found new entries.
+    /// The last tick at which the log had grown.
     tick: Option<u64>,
 }
 
 impl Growth {
-    /// The group ticks again. The time for which it was quiet must not count as latency of its followers.
+    /// Resets the timestamps when the group wakes, so that the time spent quiesced does not count as follower latency.
     pub fn count_anew(&mut self, now: Instant) {
         for (_, time) in &mut self.at_ticks {
             *time = now;
@@ -25,7 +26,7 @@ impl Growth {
 }
 
 impl<M: Machine> Group<M> {
-    /// After raft-rs has had a tick: takes its heartbeats back while appends stand for them.
+    /// Drops the heartbeats that the raft-rs tick just produced, if recent appends make them redundant.
     pub(super) fn spare_heartbeats(&mut self) {
         if !self.leads() {
             self.growth = Growth::default();

@@ -1,29 +1,32 @@
-//! Entries and reads whose rows are in no cache, and old entries that a follower lacks. The group waits while its store
-//! has them read on another thread, so that no other group waits for the disk.
+//! Handles cache misses: entries and reads that need *cold* (uncached) rows, and old log entries that a lagging
+//! follower needs. The group waits while its store prefetches them on another thread, so that disk reads do not block
+//! other groups.
 
 use super::*;
 use crate::probe::probe;
 
-/// Bytes of the entries whose rows are read together, apart from the first entry.
+/// The approximate maximum bytes of entries whose rows are prefetched together. The first entry is always included.
 const ENTRY_BYTES_MAX: usize = 256 << 10;
 
-/// Whether a follower waits for old entries that are in no cache.
+/// The state of the prefetch of uncached log entries for a lagging follower.
 pub(super) enum ColdLog {
     No,
-    /// With the row that the read has missed, until the store has taken it.
+    /// A prefetch is pending for this request. The cache miss is held here until the store takes it.
     Reading(Box<Wanted>, Option<Box<Miss>>),
-    /// The next read of old entries waits for the disk, if it still has to.
+    /// The prefetch has finished. The next read of old entries blocks on the disk if they are still not cached.
     Read,
 }
 
 impl<M: Machine> Group<M> {
-    /// From now on an entry that needs a cold row is put off until [`Self::retry_cold`].
+    /// Enables deferral of entries that need an uncached row. Such an entry then waits for [`Self::retry_cold`] instead
+    /// of blocking on the disk.
     #[inline]
     pub(crate) fn put_off_cold_entries(&mut self) {
         self.unapplied.put_off_cold_entries();
     }
 
-    /// The row that the next entry has missed in this turn, and the commands of the next entries.
+    /// Takes the cache miss that deferred the next entry in this turn. Also returns the payloads of the upcoming
+    /// entries, so that their rows can be prefetched too.
     #[inline]
     pub(crate) fn take_miss(&mut self) -> Option<(Box<Miss>, Vec<Bytes>)> {
         let miss = self.unapplied.take_miss()?;
@@ -36,12 +39,12 @@ impl<M: Machine> Group<M> {
         Some((miss, self.unapplied.ahead().take_while(fits).map(|entry| entry.data.clone()).collect()))
     }
 
-    /// The next turn tries the entry of [`Self::take_miss`] again.
+    /// Makes the next turn retry the entry that [`Self::take_miss`] reported.
     pub(crate) fn retry_cold(&mut self, after: Prefetch) {
         self.unapplied.retry_cold(after);
     }
 
-    /// That of the next read of old entries.
+    /// Returns the blocking mode for the next read of old log entries. The first read after a prefetch always blocks.
     pub(super) fn take_log_patience(&mut self) -> Patience {
         if matches!(self.cold_log, ColdLog::Read) {
             self.cold_log = ColdLog::No;
@@ -50,7 +53,8 @@ impl<M: Machine> Group<M> {
         if self.unapplied.puts_off_cold() { Patience::Fails } else { Patience::Waits }
     }
 
-    /// One prefetch of old entries is under way at a time. The next heartbeat of another follower asks again.
+    /// Defers a read of old log entries until they are prefetched. Only one prefetch runs at a time, and the next
+    /// heartbeat repeats the request of any other follower.
     pub(super) fn wait_for_log(&mut self, wanted: Wanted, miss: Box<Miss>) {
         probe!(Raft, "a follower waits until the old entries of its leader are read");
         if matches!(self.cold_log, ColdLog::No) {
@@ -58,31 +62,33 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// The old entry that this turn has missed.
+    /// Takes the cache miss of this turn's read of old log entries, if there was one.
     #[inline]
     pub(crate) fn take_log_miss(&mut self) -> Option<Box<Miss>> {
         if let ColdLog::Reading(_, miss) = &mut self.cold_log { miss.take() } else { None }
     }
 
-    /// The entries from that of [`Self::take_log_miss`] on were read.
+    /// Retries the read of old log entries after the prefetch for [`Self::take_log_miss`] has finished.
     pub(crate) fn retry_log(&mut self) {
         if let ColdLog::Reading(wanted, _) = std::mem::replace(&mut self.cold_log, ColdLog::Read) {
             self.raft.mut_store().want_again(*wanted);
         }
     }
 
-    /// Keeps a read that this turn has given out, until [`Self::resume_read`] or a change of role. False on a
-    /// candidate, which can meet a [local read](Self::read_applied), but gives out no parked read during its election.
+    /// Parks a read that this turn returned, until [`Self::resume_read`] or a role change. Returns false on a
+    /// candidate, which can hold a [local read](Self::read_applied) but does not return parked reads during an
+    /// election.
     pub(crate) fn park_read(&mut self, token: Token) -> bool {
         matches!(self.raft.state, StateRole::Leader | StateRole::Follower) && self.reads.parked.insert(token)
     }
 
-    /// Forgets a parked read. False if it was given up already.
+    /// Removes a parked read. Returns false if the read was already aborted.
     pub(crate) fn drop_read(&mut self, token: Token) -> bool {
         self.reads.parked.remove(&token)
     }
 
-    /// A turn gives the read out again. Its read index is applied, so any later view shows a moment during the read.
+    /// Makes a later turn return a parked read again. Its read index is already applied, so reading from any later view
+    /// is still linearizable.
     pub(crate) fn resume_read(&mut self, token: Token) {
         let index = self.row.applied;
         let now = self.now();

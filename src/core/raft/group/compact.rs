@@ -1,17 +1,17 @@
-//! Compaction: the log drops entries that are applied and that no follower needs any more.
+//! Log compaction, which removes applied entries that no follower needs any longer.
 
 use super::*;
 
-/// A leader keeps this many times the usual number of entries for followers that lag.
+/// A leader retains up to this multiple of the usual number of entries for lagging followers.
 const WINDOWS: u64 = 4;
-/// Entries that are kept even where they are long.
+/// The minimum number of applied entries to retain when the log is over its byte limit.
 const ENTRIES_MIN: u64 = 4;
-/// After a snapshot a follower has this many election time-outs to fetch the entries that were written meanwhile.
+/// The number of election timeouts that a follower has after a snapshot to fetch the entries written in the meantime.
 const CATCH_UP_TIMEOUTS: u64 = 10;
 
 impl<M: Machine> Group<M> {
-    /// Removes entries that were applied by an earlier commit. A leader keeps those that a follower still needs, within
-    /// reason. Says whether the group's row has to be written.
+    /// Removes entries that were applied in an earlier batch. A leader retains those that a follower still needs, up to
+    /// a limit. Returns whether the apply state changed and must be written.
     pub(super) fn compact(&mut self, applied_in_view: u64, batch: &mut Batch) -> bool {
         let budget = std::mem::replace(&mut self.log_bytes_max, u64::MAX);
         let held = self.held_for_snapshots();
@@ -22,8 +22,8 @@ impl<M: Machine> Group<M> {
         let applied = applied_in_view.min(self.row.applied);
         let mut to = self.kept_behind(applied, 1);
         if self.leads() {
-            // A follower that lags further gets a snapshot, unless it gains. A silent one may need nothing older than
-            // the kept log.
+            // A follower that lags beyond this window gets a snapshot, unless it is catching up. A follower whose match
+            // index is below the log may in fact need only retained entries, so assume that it does.
             let window = self.kept_behind(applied, WINDOWS);
             let is_waited_for = |(id, progress): &(&u64, &raft::Progress)| {
                 progress.matched.max(log.truncated()) >= window || self.is_gaining(**id, progress)
@@ -32,14 +32,14 @@ impl<M: Machine> Group<M> {
             to = waited_for.chain(held).fold(to, u64::min);
         }
         if log.bytes() > budget {
-            // A follower that needs these entries gets a snapshot.
+            // The store's budget takes precedence: a follower that needs these entries gets a snapshot instead.
             to = to.max(log.beyond(budget).min(applied).min(held.unwrap_or(u64::MAX)));
         }
         let keep = self.config.compact_threshold.max(1);
         let is_long = log.bytes() > self.config.compact_bytes.min(budget);
         let is_due = to >= log.truncated() + if is_long { 1 } else { keep };
-        // A turn that applies entries writes the group's row anyway, so it removes even a single entry that no replica
-        // needs.
+        // A turn that applies entries writes the apply state anyway, so it is cheap to remove even a single entry that
+        // no replica needs.
         let needless = self.replicated().min(applied).min(self.row.applied.saturating_sub(self.config.keep_replicated));
         let is_free = self.row.applied > applied_in_view && needless > log.truncated();
         let Some(to) = is_due.then_some(to).max(is_free.then_some(needless)) else { return false };
@@ -49,12 +49,12 @@ impl<M: Machine> Group<M> {
         true
     }
 
-    /// Bytes of the entries in its log.
+    /// Returns the total size of the entries in the log, in bytes.
     pub(crate) fn log_bytes(&self) -> u64 {
         self.raft.store().bytes()
     }
 
-    /// The next turn removes applied entries until the log has no more than `bytes`.
+    /// Makes the next turn remove applied entries until the log is at most `bytes` long.
     pub(crate) fn cut_log_to(&mut self, bytes: u64) {
         self.log_bytes_max = bytes;
     }
@@ -63,7 +63,7 @@ impl<M: Machine> Group<M> {
         self.log_bytes_max != u64::MAX
     }
 
-    /// The last index that every replica has on disk. A follower knows it from its leader's last append.
+    /// Returns the highest index that every replica has persisted. A follower learns it from the leader's last append.
     pub(super) fn replicated(&self) -> u64 {
         if !self.leads() {
             return self.heard_replicated;
@@ -71,7 +71,8 @@ impl<M: Machine> Group<M> {
         self.raft.prs().iter().map(|(_, progress)| progress.matched).min().unwrap_or(0)
     }
 
-    /// The last index that may be removed if `windows` times the usual number of entries stay behind `applied`.
+    /// Returns the highest index that may be compacted while retaining `windows` times the usual number of entries
+    /// before `applied`.
     pub(super) fn kept_behind(&self, applied: u64, windows: u64) -> u64 {
         let GroupConfig { compact_threshold, compact_bytes, .. } = self.config;
         let by_bytes =
@@ -79,15 +80,15 @@ impl<M: Machine> Group<M> {
         applied.saturating_sub(windows * compact_threshold).max(by_bytes)
     }
 
-    /// On a leader: the first index that a follower with a snapshot will need. The entries from there on stay until the
-    /// follower has them: otherwise the next append would be another snapshot.
+    /// On a leader: returns the index beyond which the log must not be compacted, because a follower is receiving a
+    /// snapshot or catching up after one. Compacting further would force that follower to take another snapshot.
     fn held_for_snapshots(&mut self) -> Option<u64> {
         if !self.leads() {
             self.peers.forget_recoveries();
             return None;
         }
         let until = self.ticks + CATCH_UP_TIMEOUTS * self.config.election_ticks as u64;
-        // A follower that needs an entry which is gone needs another snapshot anyway.
+        // Ignore followers that already need a compacted entry, because they need another snapshot anyway.
         let truncated = self.raft.store().truncated();
         let mut held = None;
         for (id, progress) in self.raft.prs().iter() {

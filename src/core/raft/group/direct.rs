@@ -1,11 +1,11 @@
-//! Confirms reads without a step of raft-rs, and without waking a quiet group. The store sends the questions of all its
-//! shards in one message. A read that gets no answer soon takes the way of [`super::rounds`].
+//! Direct read confirmation, which bypasses raft-rs and does not wake a quiesced group. The store batches the requests
+//! of all its shards into one message. A read that gets no timely response falls back to [`super::rounds`].
 //!
-//! The rules are those of ReadIndex (Ongaro's dissertation, section 6.4), and need no clock:
-//! - a round begins after its reads have arrived, and an answer counts for that round alone;
-//! - the leader has committed an entry of its term, and no change of its voters is under way;
-//! - a majority of its voters has had that term since the round began. A follower that asks is one of them. So among
-//!   three voters the leader answers it at once.
+//! The rules are those of ReadIndex (Ongaro's dissertation, section 6.4), and do not depend on clocks:
+//! - a round starts after its reads have arrived, and a response counts only for its own round;
+//! - the leader has committed an entry of its term, and no membership change is pending;
+//! - a quorum of voters has been in that term at some point since the round started. A requesting follower counts as
+//!   one of them, so with three voters the leader can respond immediately.
 
 use super::*;
 use crate::{
@@ -13,22 +13,24 @@ use crate::{
     wire::{ConfirmStep, Confirmation},
 };
 
-/// A round without an answer ends at this tick after its beginning.
+/// The number of ticks after which a direct confirmation round without a response times out.
 const PATIENCE_TICKS: u64 = 2;
 
 impl<M: Machine> Group<M> {
-    /// Lets this group confirm reads with a [`Confirmation`]. Stores answer those, and members of Prophet do not.
+    /// Enables direct read confirmation with [`Confirmation`] messages. Stores respond to these messages, but Prophet's
+    /// members do not.
     pub(crate) fn allow_direct_reads(&mut self) {
         self.reads.may_be_direct = true;
     }
 
-    /// Whether these replicas and this one are a majority of the voters.
+    /// Returns whether this replica and `others` form a quorum of the voters.
     fn is_majority_with(&self, others: &[ReplicaId]) -> bool {
         let is_among = |voter: &&u64| **voter == self.row.replica.0 || others.contains(&ReplicaId(**voter));
         2 * self.row.voters.iter().filter(is_among).count() > self.row.voters.len()
     }
 
-    /// On a leader that needs nothing but a majority: the index that a read has to see.
+    /// Returns the index that a read must observe, if this replica is a leader that needs only a quorum's confirmation
+    /// to serve reads.
     fn read_index(&self) -> Option<u64> {
         let raft = &self.raft;
         let is_steady = raft.commit_to_current_term() && !raft.has_pending_conf();
@@ -37,7 +39,7 @@ impl<M: Machine> Group<M> {
         (self.leads() && is_steady && !self.has_successor() && !is_fenced).then_some(raft.raft_log.committed)
     }
 
-    /// Whether the queued reads can be confirmed in this way.
+    /// Returns whether the queued reads can be confirmed directly, without a ReadIndex round of raft-rs.
     pub(super) fn may_ask_directly(&self) -> bool {
         let raft = &self.raft;
         let is_enough = || {
@@ -54,7 +56,8 @@ impl<M: Machine> Group<M> {
         self.reads.is_direct() && may_ask
     }
 
-    /// Begins a round for the queued reads, if it may. `send` gets each question with its store.
+    /// Starts a direct confirmation round for the queued reads, if possible. Calls `send` with each request and its
+    /// destination store.
     pub(crate) fn ask_directly(&mut self, mut send: impl FnMut(StoreId, Confirmation)) {
         if self.reads.queued.is_empty() || self.outstanding.is_some() {
             return;
@@ -75,7 +78,7 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// The answer to a question. On a leader, `time` gives the time of the shard.
+    /// Returns the response to a read confirmation request. On a leader, `time` returns the shard's current time.
     pub(crate) fn answer(&self, question: &Confirmation, time: impl FnOnce() -> u64) -> Confirmation {
         let has_term = question.term == self.raft.term;
         planted!(AgreeInAnyTerm, let has_term = has_term || !self.leads());
@@ -91,7 +94,8 @@ impl<M: Machine> Group<M> {
         Confirmation { from: question.to, to: question.from, step, ..*question }
     }
 
-    /// Takes an answer. `on_time` gets each read that it confirms, with the time of the leader if there is one.
+    /// Handles the response to a read confirmation request. If the response carries the leader's time, calls `on_time`
+    /// with that time for each confirmed read.
     pub(crate) fn take_answer(&mut self, answer: &Confirmation, mut on_time: impl FnMut(Token, u64)) {
         let number = answer.round.1;
         planted!(ConfirmLaterReads, let number = self.reads.counter);
@@ -112,7 +116,8 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// On a leader: `voter` has had its term since the round began.
+    /// On a leader: records that `voter` confirmed the term in round `number`, and completes the round once a quorum
+    /// has.
     fn agree(&mut self, number: u64, voter: ReplicaId) {
         let Some(round) = self.reads.direct(number) else { return };
         round.agreed.push(voter);
@@ -130,13 +135,13 @@ impl<M: Machine> Group<M> {
     fn confirm_directly(&mut self, number: u64, index: u64) {
         probe!(Raft, self.is_quiet(), "a read is confirmed in a quiet group");
         if index > self.raft.raft_log.committed {
-            // Ticks end the wait if the entries do not come.
+            // Resume ticking, so that the reads time out if the missing entries never arrive.
             self.tick_again();
         }
         self.reads.confirm_directly(number, index, self.now());
     }
 
-    /// At a tick: reads without an answer take raft's way.
+    /// Times out direct confirmation rounds that got no response. Their reads fall back to ReadIndex.
     pub(super) fn end_late_rounds(&mut self) {
         let ticks = self.ticks;
         if self.reads.fall_back(|round| ticks >= round.tick + PATIENCE_TICKS) {

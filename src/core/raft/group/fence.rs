@@ -1,25 +1,26 @@
-//! A leader can make reads wait for entries that are not committed yet. A store does so for the removal of expired
-//! keys, so that neither the leader nor a follower answers with one of them.
+//! Read fences, with which a leader makes reads wait for entries that are not committed yet. The store sets a fence
+//! when it proposes to delete expired keys, so that neither the leader nor a follower returns such a key.
 //!
-//! A read waits for the fence of the moment at which it is confirmed. A later fence does not hold it up again.
+//! A read waits for the fence that was set when the read was confirmed. A later fence does not delay it again.
 
 use super::*;
 use crate::probe::probe;
 
-/// The entries that reads wait for, on a leader.
+/// A leader's lower bound on read indexes, which makes reads wait for pending entries.
 #[derive(Default)]
 pub(super) struct Fence {
-    /// The least read index of this term.
+    /// The minimum read index in this term.
     pub index: u64,
-    /// Whether the next turn moves the index to the end of the log.
+    /// Whether the next turn must advance `index` to the end of the log.
     pub is_due: bool,
-    /// Read indexes for followers. raft-rs takes a read index for committed, so each waits here until it is.
+    /// ReadIndex responses to followers, each held until its index is committed. raft-rs treats a read index as a
+    /// commit index, so sending one earlier would be unsafe.
     held: Vec<Message>,
 }
 
 impl<M: Machine> Group<M> {
-    /// Reads that are not confirmed yet wait for all proposals so far. A leader that hands over takes no proposals, so
-    /// it refuses these reads, and they go to its successor.
+    /// Makes all unconfirmed reads wait for the proposals made so far. A leader that is transferring leadership accepts
+    /// no proposals, so it rejects those reads instead, and they are retried on its successor.
     pub fn fence_reads(&mut self) {
         self.fence.is_due = true;
         if self.has_successor() {
@@ -28,14 +29,16 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// To be called when all proposals are in the log.
+    /// Advances the fence to the end of the log, if that was requested. Call this after all queued proposals have been
+    /// appended.
     pub(super) fn move_fence(&mut self) {
         if std::mem::take(&mut self.fence.is_due) {
             self.fence.index = self.raft.raft_log.last_index();
         }
     }
 
-    /// Takes the answer to a follower's question for a read index. Gives it back if it may leave now.
+    /// Raises the index in a ReadIndex response to the fence. Returns the response if that index is committed, and
+    /// holds it back otherwise.
     pub(super) fn pass_fence(&mut self, mut answer: Message) -> Option<Message> {
         answer.index = answer.index.max(self.fence.index);
         if answer.index <= self.raft.raft_log.committed {
@@ -46,7 +49,7 @@ impl<M: Machine> Group<M> {
         None
     }
 
-    /// Sends the read indexes that are committed by now.
+    /// Sends the held ReadIndex responses whose index is now committed.
     pub(super) fn release_read_indexes(&mut self, to: &mut Vec<Outgoing>) {
         let committed = self.raft.raft_log.committed;
         while self.fence.held.first().is_some_and(|answer| answer.index <= committed) {

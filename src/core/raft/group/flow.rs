@@ -1,11 +1,12 @@
-//! Flow control of appends. raft-rs counts messages, whatever their size, and sends a full one with each probe. Here a
-//! follower has a share of its store's [window](Windows) in bytes.
+//! Byte-based flow control for appends. raft-rs counts messages regardless of their size, and sends a full message with
+//! each probe. Here each follower instead gets a share of its store's [send window](Windows), in bytes.
 //!
 //! Invariants:
-//! - an append with entries leaves only while less than the share is on its way, so one of any size can leave;
-//! - a probe is short, since it may be one of many that are never answered;
-//! - appends follow a long one over the bulk channel until all are acknowledged. An append that overtook it would be
-//!   rejected, and all would be sent again.
+//! - an append with entries is sent only while less than the follower's share is in flight, so an append of any size
+//!   can eventually be sent;
+//! - a probe is small, because many probes may go unanswered;
+//! - after a large append, further appends also use the bulk channel until all are acknowledged. An append that
+//!   overtook the large one would be rejected, and everything would be resent.
 
 use raft::{Progress, ProgressState};
 
@@ -15,39 +16,41 @@ use crate::{
     raft::{WINDOW_MIN, Windows, log::entry_bytes},
 };
 
-/// Bytes of entries in a probe.
+/// The maximum bytes of entries in an append to a follower in the probe state.
 const PROBE_BYTES_MAX: Threshold<u64> = threshold!("probe-bytes", 16 << 10);
-/// A follower counts as gaining for so many election time-outs after it has acknowledged an entry.
+/// A follower counts as catching up for this many election timeouts after it last acknowledged a new entry.
 const GAINING_TIMEOUTS: u64 = 3;
-/// The log is kept for it up to so many times `compact_bytes`.
+/// The log is retained for a follower that is catching up, to at most this multiple of `compact_bytes`.
 const GAINING_WINDOWS: u64 = 16;
 
-/// A leader's appends to one follower.
+/// The leader's flow control state for one follower.
 #[derive(Clone, Copy, Default, PartialEq)]
 pub(super) struct Flow {
-    /// Zero until the store has given one.
+    /// The follower's share of its store's send window, in bytes. Zero until a share has been assigned.
     share: u64,
-    /// The follower's last index at the last tick, and the log's offset there.
+    /// The follower's match index at the last tick, and the log's byte offset at that index.
     matched: (u64, u64),
-    /// The last tick that found that index higher.
+    /// The last tick at which the follower's match index had advanced.
     gained_at: Option<u64>,
-    /// The last entry that went over the bulk channel.
+    /// The index of the last entry that was sent over the bulk channel.
     bulk_until: u64,
-    /// The tick at which the answer to an empty probe has last been followed by entries.
+    /// The last tick at which replication was resumed after the follower accepted an empty probe.
     resumed_at: Option<u64>,
 }
 
 impl<M: Machine> Group<M> {
-    /// The bytes that may follow the entry `sent` to a follower that streams; `None` if they must wait.
+    /// Returns how many bytes may be sent after entry `sent` to a follower in the replicate state, or `None` if its
+    /// share of the window is full.
     fn credit(&self, id: u64, progress: &Progress, sent: u64) -> Option<u64> {
         let share = self.peers.flow(id).map(|flow| flow.share).filter(|share| *share > 0);
         let (log, share) = (self.raft.store(), share.unwrap_or(WINDOW_MIN.get()));
         let under_way = log.offset(sent).saturating_sub(log.offset(progress.matched));
-        // Two messages fill it, so that one travels while the other is acknowledged.
+        // Limit each message to half the share, so that one is in transit while the other is being acknowledged.
         (under_way == 0 || under_way < share).then(|| (share - under_way).min(share / 2))
     }
 
-    /// The bytes to read from the disk for the followers that need the entry `from` next; `None` if they must wait.
+    /// Returns how many bytes to read from disk for the followers whose next entry is `from`, or `None` if their
+    /// windows are full.
     pub(super) fn credit_from(&self, from: u64) -> Option<u64> {
         planted!(SendAllAppends, return Some(u64::MAX));
         let credit = |(id, progress): (&u64, &Progress)| match progress.state {
@@ -55,11 +58,12 @@ impl<M: Machine> Group<M> {
             _ => Some(0),
         };
         let asking = self.raft.prs().iter().filter(|(_, progress)| progress.next_idx == from);
-        // If none does any more, raft-rs asks again.
+        // If no follower needs this entry any longer, raft-rs will request the right one.
         asking.map(credit).max().unwrap_or(Some(0))
     }
 
-    /// Whether this append goes over the bulk channel; `None` if it does not leave. It may lose its entries.
+    /// Applies flow control to an outgoing append, and may strip its entries. Returns `None` if the append must be
+    /// withheld, and otherwise whether it uses the bulk channel.
     pub(super) fn pass_append(&mut self, append: &mut Message) -> Option<bool> {
         planted!(SendAllAppends, return Some(append.compute_size() as usize > BULK_BYTES.get()));
         let is_current = self.leads() && append.term == self.raft.term;
@@ -74,7 +78,7 @@ impl<M: Machine> Group<M> {
             return Some(false);
         }
         if append.index >= progress.next_idx {
-            // It follows one that was held back.
+            // An earlier append was withheld, so the follower would reject this one.
             return None;
         }
         if bytes > 0 && append.index > matched && self.credit(append.to, progress, append.index).is_none() {
@@ -83,7 +87,7 @@ impl<M: Machine> Group<M> {
             return None;
         }
         let last = append.index + append.entries.len() as u64;
-        // A follower that catches up must not delay the heartbeats of all shards.
+        // Catch-up traffic uses the bulk channel, so that it does not delay the heartbeats of other shards.
         let is_long = bytes > BULK_BYTES.get() as u64 || bytes > PROBE_BYTES_MAX.get() && last <= self.row.applied;
         let is_bulk = is_long || self.peers.flow(append.to).is_some_and(|flow| flow.bulk_until > matched);
         if is_bulk {
@@ -93,18 +97,20 @@ impl<M: Machine> Group<M> {
         Some(is_bulk)
     }
 
-    /// A follower has accepted an append up to `index`. raft-rs ends a probe only if that is a new entry.
+    /// Resumes replication to a follower that accepted an empty probe at `index`. raft-rs leaves the probe state only
+    /// when a new entry is acknowledged.
     pub(super) fn end_empty_probe(&mut self, id: u64, index: u64) {
         if !self.raft.is_probed_at_match(id, index) {
             return;
         }
-        // A follower that drops its entries would have them sent again and again.
+        // Resume at most once per tick. Otherwise a follower that drops its entries would be sent them in a tight loop.
         if self.peers.flow_mut(id).resumed_at.replace(self.ticks) != Some(self.ticks) {
             self.raft.end_probe(id, index);
         }
     }
 
-    /// Reports the progress of the followers to `windows`, and takes their shares. Call it after each tick.
+    /// Reports each follower's progress to `windows`, and updates its share of the send window. Call this after each
+    /// tick.
     pub(crate) fn share_windows(&mut self, windows: &mut Windows) {
         let Some(machine) = self.machine.as_ref().filter(|_| self.leads() && !self.is_quiet()) else { return };
         let (raft, log) = (&self.raft, self.raft.store());
@@ -119,7 +125,7 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// Whether the log is kept for a follower, since it catches up.
+    /// Returns whether a follower is catching up fast enough that the log should be retained for it.
     pub(super) fn is_gaining(&self, id: u64, progress: &Progress) -> bool {
         let (log, patience) = (self.raft.store(), GAINING_TIMEOUTS * self.config.election_ticks as u64);
         let gained_at = self.peers.flow(id).and_then(|flow| flow.gained_at);
@@ -128,7 +134,8 @@ impl<M: Machine> Group<M> {
             && log.bytes() <= GAINING_WINDOWS * self.config.compact_bytes
     }
 
-    /// Sends an empty append behind those that fill a follower's share. It is rejected if one of them was lost.
+    /// Sends an empty append to each follower whose share of the window is full. The follower rejects it if an earlier
+    /// append was lost, which triggers a resend.
     pub(super) fn look_for_lost_appends(&mut self) {
         if !self.leads() || !self.ticks.is_multiple_of(self.config.heartbeat_ticks as u64) {
             return;
@@ -139,7 +146,7 @@ impl<M: Machine> Group<M> {
             waits && sent < self.raft.raft_log.last_index() && self.credit(**id, progress, sent).is_none()
         };
         let mut full: Vec<u64> = self.raft.prs().iter().filter(is_full).map(|(id, _)| *id).collect();
-        // raft-rs has its followers in a hash map.
+        // Sort for determinism, because raft-rs keeps its followers in a hash map.
         full.sort_unstable();
         for id in full {
             self.raft.send_empty_append(id);

@@ -1,47 +1,50 @@
-//! Notices a forked log: the leader has another entry at an index that this replica has committed.
+//! Detects a forked log, where the leader has a different entry at an index that this replica has committed.
 //!
-//! Raft rules that out, unless voters forget. They do when their folders are restored from snapshots of different
-//! moments: the older ones elect a leader, and the newest keeps entries of a history that has ended. raft-rs compares
-//! nothing below its commit index, so that replica would acknowledge entries that it lacks, and answer stale reads.
+//! Raft rules this out unless voters lose state, which happens when their data directories are restored from snapshots
+//! taken at different times. The older replicas elect a leader, while the newest one keeps entries from an abandoned
+//! history. raft-rs compares nothing below its commit index, so that replica would acknowledge entries that it does not
+//! have, and serve stale reads.
 //!
-//! Only terms can show a fork, so the new history must not reuse those of the old one, see `Node::skip_terms`. A forked
-//! replica falls silent, and its node exits. It saves and deletes nothing, since it may have the last copy of a write.
+//! Only terms can reveal a fork, so the new history must not reuse the terms of the old one; see `Node::skip_terms`. A
+//! forked replica stops participating, and its node exits. It persists and deletes nothing, because it may hold the
+//! last copy of a write.
 
 use super::*;
 use crate::probe::probe;
 
-/// The evidence of a forked log.
+/// Evidence that a replica's committed log has diverged from its leader's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fork {
-    /// The group.
+    /// The shard whose log has forked.
     pub shard: ShardId,
-    /// An index that this replica has committed, and at which its leader has another entry.
+    /// An index that this replica has committed, but at which the leader has a different entry.
     pub index: u64,
 }
 
+/// The state of fork detection for one replica.
 #[derive(Default)]
 pub(super) struct ForkCheck {
-    /// The index of [`Fork`].
+    /// The index at which a fork was detected, if any.
     found_at: Option<u64>,
-    /// Leaders of earlier terms prove nothing. A pre-vote can raise the commit index without raising the term, and an
-    /// earlier leader may then have another entry there (Raft, figure 8).
+    /// The lowest term whose leader can prove a fork. A pre-vote can advance the commit index without advancing the
+    /// term, and a leader of an earlier term may then legitimately have a different entry there (Raft, figure 8).
     first_term: u64,
 }
 
 impl<M: Machine> Group<M> {
-    /// The fork, once a leader has shown one. The replica takes part no more.
+    /// Returns the fork that was detected, if any. A forked replica no longer participates in its group.
     pub fn fork(&self) -> Option<Fork> {
         self.fork_check.found_at.map(|index| Fork { shard: self.shard, index })
     }
 
-    /// Compares a message with the committed entries, before raft-rs sees it. Leaves the group if it shows a fork.
+    /// Compares a message with the committed entries before raft-rs sees it, and leaves the group if they have forked.
     #[inline]
     pub(super) fn look_for_fork(&mut self, message: &Message) {
         planted!(IgnoreForkedLog, return);
         let committed = self.raft.raft_log.committed;
         match message.get_msg_type() {
             MessageType::MsgRequestPreVote if message.commit > committed => {
-                // A pre-vote names the term after its sender's.
+                // A pre-vote carries the sender's term plus one.
                 self.fork_check.first_term = self.fork_check.first_term.max(message.term - 1);
             }
             MessageType::MsgAppend
@@ -61,17 +64,19 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// Whether the committed entry at `index` cannot have this term.
+    /// Returns whether the committed entry at `index` provably has a term other than `term`.
     fn contradicts(&self, index: u64, term: u64) -> bool {
         let log = &self.raft.raft_log;
         let compacted = log.first_index() - 1;
-        // raft-rs gives 0 for the term of a compacted entry. But terms never fall, so the last such entry bounds them.
+        // raft-rs returns 0 as the term of a compacted entry. Terms never decrease, so the term of the last compacted
+        // entry is an upper bound.
         let Ok(own @ 1..) = log.term(index.max(compacted)) else { return false };
         if index < compacted { term > own } else { term != own }
     }
 
-    /// The highest read index that this replica may answer now. A follower that has applied an entry of its leader's term
-    /// has that leader's history. Each read index follows such an entry, so only a forked log waits longer for this.
+    /// Returns the highest read index that this replica may serve. A follower serves reads only after applying an entry
+    /// of its leader's term, which proves that it shares that leader's history. Every read index is at or after such an
+    /// entry, so only a forked replica is delayed by this rule.
     #[inline]
     pub(super) fn readable_index(&self) -> u64 {
         planted!(IgnoreForkedLog, return self.row.applied);

@@ -1,45 +1,47 @@
-//! The state of a change of the leader that waits for no election timeout: a transfer, or a fast failover.
+//! The state of a leader change that does not wait for an election timeout: a leadership transfer or a fast failover.
 
 use raft::eraftpb::Message;
 
 use crate::types::ReplicaId;
 
-/// Transfers of one replica while its node stops. Nodes that stop together would hand a group back and forth.
+/// The maximum number of leadership transfers that a replica starts while its node shuts down. Without a limit, nodes
+/// that shut down together would pass leadership back and forth.
 const TRANSFERS_AT_STOP_MAX: u8 = 2;
 
-/// A transfer that raft-rs does not know yet.
+/// A leadership transfer that has not been passed to raft-rs yet.
 #[derive(Clone, Copy)]
 pub(super) struct PendingTransfer {
     pub to: ReplicaId,
-    /// The tick at which it is given up.
+    /// The tick at which the transfer is abandoned.
     pub deadline: u64,
 }
 
+/// The state of a leadership transfer or fast failover, on the old leader or on a successor.
 #[derive(Default)]
 pub(super) struct HandOver {
-    /// The leader takes no more proposals, and transfers once those that it has are decided. Otherwise their clients
-    /// would hear of an unknown outcome.
+    /// A transfer that waits for the leader's pending proposals to complete, so that their clients do not get an
+    /// unknown outcome. The leader accepts no new proposals in the meantime.
     pending: Option<PendingTransfer>,
-    /// `MsgTimeoutNow` from a leader that hands over to this replica. raft-rs drops it while a membership change is
-    /// unapplied, and the group would have no leader for an election timeout. So it waits until the committed entries
-    /// are applied.
+    /// A `MsgTimeoutNow` from the leader, delayed until the committed entries are applied. raft-rs drops that message
+    /// while a membership change is unapplied, which would leave the group without a leader for an election timeout.
     delayed_timeout_now: Option<Box<Message>>,
-    /// The tick at which the leader's process was found to be gone, or handed over to this replica, until there is
-    /// another leader.
+    /// The tick at which the leader's process was found dead, or at which it began a transfer to this replica. Cleared
+    /// once there is a new leader.
     leader_gone_at: Option<u64>,
-    /// Once its node stops: the transfers that this replica has begun for that.
+    /// The number of transfers that this replica has started during shutdown. `None` until the node begins to shut
+    /// down.
     transfers_at_stop: Option<u8>,
 }
 
-/// On the old leader.
+/// Methods for the old leader.
 impl HandOver {
     #[inline]
     pub fn pending(&self) -> Option<PendingTransfer> {
         self.pending
     }
 
-    /// A transfer that is pending already gets the new target, and keeps its deadline. So proposals are not refused for
-    /// longer, however often the target changes.
+    /// Starts a pending transfer to `to`. If one is already pending, it gets the new target but keeps its deadline, so
+    /// that changing the target cannot prolong the time in which proposals are rejected.
     pub fn begin(&mut self, to: ReplicaId, deadline: u64) {
         self.pending.get_or_insert(PendingTransfer { to, deadline }).to = to;
     }
@@ -52,7 +54,7 @@ impl HandOver {
         self.pending.take_if(|pending| pending.to == replica);
     }
 
-    /// The node stops. Whether the replica may still begin a transfer for that.
+    /// Records that the node is shutting down, and returns whether the replica may start another transfer.
     pub fn stop(&mut self) -> bool {
         *self.transfers_at_stop.get_or_insert(0) < TRANSFERS_AT_STOP_MAX
     }
@@ -66,7 +68,7 @@ impl HandOver {
     }
 }
 
-/// On a successor.
+/// Methods for a potential successor.
 impl HandOver {
     pub fn delay(&mut self, timeout_now: Message) {
         self.delayed_timeout_now = Some(Box::new(timeout_now));
@@ -77,7 +79,7 @@ impl HandOver {
         self.delayed_timeout_now.take()
     }
 
-    /// From the tick `now` on, the voters ask for votes in turns.
+    /// Starts a fast failover at tick `now`, during which the voters take turns to campaign.
     pub fn begin_elections(&mut self, now: u64) {
         self.leader_gone_at = Some(now);
     }
@@ -86,7 +88,7 @@ impl HandOver {
         self.leader_gone_at = None;
     }
 
-    /// The ticks for which those elections have gone on.
+    /// Returns the ticks since the fast failover began, or `None` if there is none.
     #[inline]
     pub fn election_ticks(&self, now: u64) -> Option<u64> {
         self.leader_gone_at.map(|since| now - since)

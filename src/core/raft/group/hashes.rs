@@ -1,17 +1,17 @@
-//! Hashes of a replica's state, for a comparison with its peers. Under load no two replicas are asked at the same
-//! index, so each keeps those of the last round indexes too.
+//! Hashes of a replica's state, for comparison with its peers. Under load, replicas are never queried at the same
+//! applied index, so each also keeps the hashes at recent multiples of fixed strides.
 
 use super::*;
 
-/// One hash is kept for the last multiple of each.
+/// Strides of log indexes. For each stride, the state hash at its most recent multiple is kept.
 const STRIDES: [u64; 3] = [32, 512, 8192];
 
-/// Index and hash for each of [`STRIDES`]; zeros until there is one.
+/// The applied index and state hash for each of [`STRIDES`]. Both are zero until the first multiple is applied.
 #[derive(Default)]
 pub(super) struct RecentHashes([(u64, u64); STRIDES.len()]);
 
 impl RecentHashes {
-    /// The entry at `index` is applied.
+    /// Records the state hash after the entry at `index` is applied, if `index` is a multiple of a stride.
     #[inline]
     pub fn note(&mut self, index: u64, hash: impl FnOnce() -> u64) {
         let kept = STRIDES.iter().take_while(|stride| index.is_multiple_of(**stride)).count();
@@ -22,7 +22,7 @@ impl RecentHashes {
 }
 
 impl<M: Machine> Group<M> {
-    /// Recent indexes, each with the hash of the machine after that entry.
+    /// Returns recent applied indexes, each with the hash of the state machine at that index.
     pub(crate) fn hashes(&self) -> Vec<(u64, u64)> {
         let present = self.machine.as_ref().map(|machine| (self.row.applied, machine.data_hash()));
         present.into_iter().chain(self.hashes.0).filter(|(index, _)| *index > 0).collect()

@@ -1,5 +1,5 @@
-//! Invariants of a replica, checked after each turn. An assertion that fails takes this replica out of service
-//! ([`crate::store`]), before a wrong entry or vote can reach the others.
+//! The invariants of a replica, checked after each turn. A failed assertion takes the replica out of service
+//! ([`crate::store`]) before a bad entry or vote can reach its peers.
 
 use super::*;
 
@@ -10,7 +10,7 @@ impl<M: Machine> Group<M> {
         self.assert_requests();
     }
 
-    /// Row, log and raft-rs agree on what is applied, committed and removed.
+    /// Asserts that the apply state, the log and raft-rs agree on the applied, committed and truncated indexes.
     fn assert_log(&self) {
         let (shard, row, log, raft) = (self.shard, &self.row, self.raft.store(), &self.raft);
         let (committed, last) = (raft.raft_log.committed, raft.raft_log.last_index());
@@ -22,7 +22,7 @@ impl<M: Machine> Group<M> {
         assert!(log.vote().0 <= raft.term, "{shard}: the term on disk is later than {}", raft.term);
     }
 
-    /// The machine's descriptor and raft-rs have the same voters and learners.
+    /// Asserts that the state machine's descriptor and raft-rs have the same voters and learners.
     fn assert_members(&self) {
         let Some(machine) = &self.machine else { return };
         let (shard, row) = (self.shard, &self.row);
@@ -32,7 +32,8 @@ impl<M: Machine> Group<M> {
         assert!(!self.leads() || row.voters.contains(&row.replica.0), "{shard}: the leader has no vote");
     }
 
-    /// Proposals wait on a leader only, and for entries that are still to be applied. Reads wait on a follower too.
+    /// Asserts that proposals are pending only on a leader and only for unapplied entries, and that reads are pending
+    /// only on a leader or follower. A quiesced group must have no request that needs ticks.
     fn assert_requests(&self) {
         let (shard, committed) = (self.shard, self.raft.raft_log.committed);
         let (proposals, state) = (self.proposals.len(), self.raft.state);

@@ -1,33 +1,35 @@
-//! Leadership: elections, the first term of a new group, transfers, and the results that waiting requests get when the
+//! Leadership: elections, the first term of a new group, leadership transfers, and completing pending requests when the
 //! role changes.
 
 use super::{hand_over::PendingTransfer, *};
 use crate::probe::probe;
 
 impl<M: Machine> Group<M> {
-    /// The leader, if one is known, and the term.
+    /// Returns the leader, if one is known, and the current term.
     pub fn leadership(&self) -> (ReplicaId, u64) {
         (ReplicaId(self.raft.leader_id), self.raft.term)
     }
 
-    /// As [`Self::leadership`], for routes, which name only terms that had a leader. That of a campaign may be lost
-    /// with the replicas that know it, and a router would then take each leader of an earlier term for outdated.
+    /// Returns the leader and term to publish in routes, which may specify only terms that had a leader. The term of a
+    /// campaign can be lost with the replicas that know it, and a router would then treat every leader of an earlier
+    /// term as stale.
     pub(crate) fn routed_leadership(&self) -> (ReplicaId, u64) {
         let (leader, term) = self.leadership();
         (leader, if leader.is_none() { self.log_end().0 } else { term })
     }
 
-    /// Whether this replica leads.
+    /// Returns whether this replica is the leader.
     pub fn leads(&self) -> bool {
         self.raft.is_leader()
     }
 
-    /// Whether this replica leads and has applied an entry of its term, and so all entries of earlier leaders.
+    /// Returns whether this replica is the leader and has applied an entry of its own term, and therefore all entries
+    /// of earlier leaders.
     pub fn has_applied_own_term(&self) -> bool {
         self.leads() && self.row.applied_term == self.raft.term
     }
 
-    /// Starts an election now instead of after a time-out.
+    /// Starts an election immediately, without waiting for the election timeout.
     pub fn campaign(&mut self) {
         if self.has_left {
             return;
@@ -36,11 +38,11 @@ impl<M: Machine> Group<M> {
         self.notice_role_change();
     }
 
-    /// The process of that store has probably ended. If the leader was there, this voter forgets it and asks for votes.
-    /// Says whether it did.
+    /// Starts a fast failover after the process of `store` has probably exited. If the leader was on that store, this
+    /// voter forgets it and campaigns. Returns whether it campaigned.
     ///
-    /// If the leader lives, no harm is done: in the pre-vote phase all voters that still hear the leader ignore the
-    /// question, and this one follows it again after its next heartbeat.
+    /// A false alarm is harmless. Voters that still hear from the leader ignore the pre-vote, and this replica follows
+    /// the leader again after its next heartbeat.
     pub fn leader_is_gone(&mut self, store: StoreId) -> bool {
         let leader = ReplicaId(self.raft.leader_id);
         let home = self.machine.as_ref().and_then(|machine| machine.peer(leader)).map(|peer| peer.store);
@@ -58,10 +60,11 @@ impl<M: Machine> Group<M> {
         true
     }
 
-    /// The leader hands over to this replica, which asks for votes. They may be lost, for instance because this node
-    /// has just started and the others have no connection to it yet. Then it asks again.
+    /// Handles `MsgTimeoutNow` by campaigning, and schedules retries. The votes may be lost, for example if this node
+    /// has just started and the others have no connection to it yet.
     pub(super) fn take_over(&mut self, message: Message) {
-        // It could exit as a candidate, after it has deposed the leader. The leader ends the transfer at the exit.
+        // Ignore the transfer during shutdown, because the node could depose the leader and then exit as a candidate.
+        // The leader aborts the transfer when this node exits. A witness should not lead either.
         if self.hand_over.is_stopping() || self.is_witness {
             return;
         }
@@ -73,8 +76,9 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// After [`Self::leader_is_gone`] the voters ask in turns, a tick apart, until one leads. The first may have been
-    /// too early for the others, may lack an entry, or may have split the votes with another one.
+    /// Retries the election after [`Self::leader_is_gone`]: the voters take turns to campaign, one tick apart, until
+    /// one wins. The first candidate may have been too early for the others, may lack an entry, or may have split the
+    /// vote.
     pub(super) fn ask_for_votes_in_turn(&mut self) {
         let Some(waited) = self.hand_over.election_ticks(self.ticks) else { return };
         if self.leads() || self.raft.leader_id != 0 || waited > self.config.election_ticks as u64 {
@@ -82,7 +86,7 @@ impl<M: Machine> Group<M> {
             return;
         }
         let voters = self.voters();
-        // The votes of the first election may still be on their way.
+        // Let a candidate wait for one full cycle, because the votes of its first election may still be in flight.
         let may_ask = self.raft.state != StateRole::Candidate || waited as usize > voters.len();
         if voters[waited as usize % voters.len()] == self.replica() && may_ask {
             probe!(Raft, "fast failover: the first election fails, and a voter asks again in its turn");
@@ -90,15 +94,16 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// Starts an election at once if this replica is the only voter.
+    /// Starts an election immediately if this replica is the only voter.
     pub fn campaign_alone(&mut self) {
         if self.row.voters == [self.row.replica.0] {
             self.campaign();
         }
     }
 
-    /// Leads a new group in its first term, without an election. Only the store that has proposed the split may call
-    /// this, in the incarnation that proposed it. If a later term was heard of already, this replica campaigns.
+    /// Becomes the leader of a new group in its first term, without an election. Only the store that proposed the split
+    /// may call this, in the incarnation that proposed it. If the replica has already seen a later term, it campaigns
+    /// instead.
     pub fn lead_first_term(&mut self) {
         if self.has_left || !self.raft.is_untouched() || !self.row.voters.contains(&self.row.replica.0) {
             return self.campaign();
@@ -108,7 +113,7 @@ impl<M: Machine> Group<M> {
         self.notice_role_change();
     }
 
-    /// Transfers the leadership to `replica`, if it is a voter that can be reached.
+    /// Transfers leadership to `replica`, if it is a reachable voter.
     pub fn transfer(&mut self, replica: ReplicaId) {
         let may_lead = self.row.voters.contains(&replica.0) && !self.peers.is_unreachable(replica.0);
         if self.leads() && may_lead && !self.is_silent(replica.0) {
@@ -116,7 +121,7 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// Takes proposals again, if the leadership was on its way to `replica`.
+    /// Aborts a leadership transfer to `replica`, so that the leader accepts proposals again.
     pub(super) fn end_transfer_to(&mut self, replica: ReplicaId) {
         self.hand_over.abort_to(replica);
         self.raft.abort_transfer_to(replica.0);
@@ -128,7 +133,7 @@ impl<M: Machine> Group<M> {
         self.transfer_when_decided();
     }
 
-    /// Sends the transfer to raft-rs once no proposal is undecided.
+    /// Passes a pending leadership transfer to raft-rs once all proposals have completed.
     pub(super) fn transfer_when_decided(&mut self) {
         let Some(PendingTransfer { to, deadline }) = self.hand_over.pending() else { return };
         if !self.leads() || self.ticks >= deadline {
@@ -147,9 +152,9 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// raft-rs orders the successor to campaign once, and then takes no proposal for an election time-out. The order
-    /// may be lost, or reach a new voter that does not know yet that its promotion is committed. So each tick sends the
-    /// commit index and the order again.
+    /// Resends the commit index and `MsgTimeoutNow` to the transfer target on each tick. raft-rs sends that message
+    /// only once, and then rejects proposals for an election timeout. The message may be lost, or may reach a new voter
+    /// that does not know yet that its promotion is committed.
     pub(super) fn repeat_transfer(&mut self) {
         if let Some(to) = self.raft.ready_transferee() {
             probe!(Raft, "a leader repeats its order to the successor");
@@ -157,7 +162,7 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// Transfers the leadership to the voter with the longest log, if one answers in time.
+    /// Transfers leadership to the responsive voter with the longest log, if there is one.
     pub fn hand_over(&mut self) {
         if !self.leads() {
             return;
@@ -167,7 +172,8 @@ impl<M: Machine> Group<M> {
             self.row.voters.iter().filter(|id| **id != own && !self.is_slow(**id) && !self.peers.is_unreachable(**id));
         let progress = |id: &u64| {
             let raft::Progress { recent_active, matched, .. } = *self.raft.prs().get(*id)?;
-            // raft-rs clears the flags of all followers once in an election time-out.
+            // raft-rs clears `recent_active` for all followers once per election timeout, so also accept a follower
+            // that is not silent.
             (recent_active || matched > 0 && !self.is_silent(*id))
                 .then(|| (recent_active, matched, self.peers.heard_at(*id).filter(|_| !recent_active)))
         };
@@ -176,11 +182,11 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// As [`Self::hand_over`], for the repeated order of a node that stops. Says whether a transfer began. From now on
-    /// no leadership is transferred to this replica.
+    /// Transfers leadership like [`Self::hand_over`], for a node that calls this repeatedly while it shuts down.
+    /// Returns whether a transfer started. From the first call on, this replica ignores transfers to itself.
     pub fn keep_handing_over(&mut self) -> bool {
         let may_transfer = self.hand_over.stop();
-        // A second successor would split the votes with the first.
+        // Do not pick a second successor, which would split the vote with the first.
         if self.has_successor() || !may_transfer {
             return false;
         }
@@ -191,11 +197,13 @@ impl<M: Machine> Group<M> {
         self.has_successor()
     }
 
+    /// Returns whether a leadership transfer is pending or in progress.
     pub(super) fn has_successor(&self) -> bool {
         self.hand_over.pending().is_some() || self.raft.lead_transferee.is_some()
     }
 
-    /// A leader may find its own removal in the log, proposed by an earlier leader. Gives its last messages then.
+    /// Steps down if this leader has applied its own removal, which an earlier leader may have proposed. Returns the
+    /// leader's final messages.
     pub(super) fn step_down_if_removed(&mut self) -> Vec<Message> {
         if !self.leads() || self.row.voters.contains(&self.row.replica.0) {
             return Vec::new();
@@ -203,7 +211,8 @@ impl<M: Machine> Group<M> {
         self.raft.step_down_as_removed()
     }
 
-    /// When role or term changed: draws a new election time-out, and gives every waiting request its result.
+    /// Handles a change of role or term, if there was one: picks a new election timeout, and fails all pending
+    /// requests.
     pub(super) fn notice_role_change(&mut self) {
         let seen = (self.raft.term, self.raft.state);
         if seen == self.seen {

@@ -1,9 +1,10 @@
-//! The rule for the removal of a voter: most of the others are live. Otherwise the removal would be the last entry that
-//! the group commits (etcd's strict reconfiguration check).
+//! The rule for removing a voter: a majority of the remaining voters must be live. Otherwise the removal would be the
+//! last entry that the group ever commits (etcd's strict reconfiguration check).
 
 use super::*;
 
-/// Whether most of the `voters` that stay are live when `leaving` goes. A learner can always go.
+/// Returns whether a majority of the remaining `voters` is live after `leaving` is removed. A learner can always be
+/// removed.
 pub(crate) fn keeps_live_majority(
     voters: &[ReplicaId],
     leaving: ReplicaId,
@@ -15,13 +16,14 @@ pub(crate) fn keeps_live_majority(
 }
 
 impl<M: Machine> Group<M> {
-    /// On a leader: whether most of the other voters have answered lately, and are close to its log.
+    /// On a leader: returns whether `leaving` can be removed safely, because a majority of the other voters is
+    /// responsive and caught up.
     pub(crate) fn may_remove(&self, leaving: ReplicaId) -> bool {
         let caught_up = self.status().caught_up;
         keeps_live_majority(&self.voters(), leaving, |voter| caught_up.contains(&voter))
     }
 
-    /// On a leader: whether the group has a live majority if `stopping` stops and stays a member.
+    /// On a leader: returns whether the group keeps a live quorum if `stopping` shuts down but remains a member.
     pub(crate) fn has_live_majority_beside(&self, stopping: ReplicaId) -> bool {
         let (voters, caught_up) = (self.voters(), self.status().caught_up);
         let live = voters.iter().filter(|voter| **voter != stopping && caught_up.contains(voter)).count();

@@ -1,18 +1,18 @@
-//! Messages to and from other replicas.
+//! Handles incoming raft messages, and prepares outgoing ones.
 
 use super::*;
 use crate::probe::probe;
 
 impl<M: Machine> Group<M> {
-    /// A message from another replica. Messages that raft-rs mishandles are dropped.
+    /// Processes a message from another replica. Messages that raft-rs would mishandle are dropped.
     pub fn step(&mut self, message: RaftMessage) {
         if let Ok(inner) = Message::parse_from_carllerche_bytes(&message.message) {
             self.step_decoded(&message, inner);
         }
     }
 
-    /// As [`Self::step`], for a snapshot whose rows are in place. A replica that has left its group takes it too, since it
-    /// no longer has the rows of its own log.
+    /// Processes a snapshot message whose rows are already stored. Unlike [`Self::step`], this also works on a replica
+    /// that has left its group, because its old rows, which matched its log, are gone.
     pub fn step_installed(&mut self, snapshot: RaftMessage) {
         let had_left = std::mem::take(&mut self.has_left);
         self.step(snapshot);
@@ -21,7 +21,7 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// As [`Self::step`], for a caller that has decoded raft-rs's part of the message already.
+    /// Processes a message like [`Self::step`], for a caller that has already decoded the raft-rs payload into `inner`.
     pub fn step_decoded(&mut self, message: &RaftMessage, mut inner: Message) {
         let is_misaddressed = inner.to != self.row.replica.0 || inner.from != message.from.replica.0;
         if is_misaddressed || self.has_left || self.is_harmful(&inner) {
@@ -36,7 +36,7 @@ impl<M: Machine> Group<M> {
         let is_quiesce = message.quiet.is_some() && (kind == MessageType::MsgHeartbeat || self.quiescence.is_quiet);
         match kind {
             _ if is_quiesce || self.sleeps_through(&inner) => {}
-            // They start the ticks again, but the group still counts as idle.
+            // Heartbeats restart the ticks, but do not reset the idle timer.
             MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse => self.tick_again(),
             _ => self.wake(),
         }
@@ -98,12 +98,13 @@ impl<M: Machine> Group<M> {
         self.notice_role_change();
     }
 
-    /// Whether a round for this context of a follower is under way.
+    /// Returns whether a ReadIndex round is already in flight for this follower context.
     fn is_asked_already(&self, context: &[u8]) -> bool {
         self.raft.read_only.read_index_queue.iter().any(|round| round.starts_with(context))
     }
 
-    /// Remembers the store of a sender that the descriptor does not have: a new leader may have joined since.
+    /// Records that `from` is alive. If the sender is not in the local descriptor, also remembers its store, because it
+    /// may be a leader that joined recently.
     fn remember_sender(&mut self, from: Peer) {
         self.has_newcomer |= self.peers.mark_reachable(from.replica.0);
         if self.raft.prs().get(from.replica.0).is_some() {
@@ -120,24 +121,25 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// Whether raft-rs would mishandle the message, or panic over it.
+    /// Returns whether raft-rs would mishandle the message or panic on it.
     fn is_harmful(&self, message: &Message) -> bool {
         let (raft, own) = (&self.raft, self.row.replica.0);
         let kind = message.get_msg_type();
-        // raft-rs takes a message without a term for one of its own. A follower's question for a read index has none.
+        // raft-rs treats a message without a term as local. Only a follower's ReadIndex request legitimately has none.
         let has_term = message.term != 0 || kind == MessageType::MsgReadIndex;
         if message.from == own || !has_term || message.term.saturating_sub(raft.term) > TERMS_AHEAD_MAX {
             return true;
         }
         match kind {
-            // raft-rs would forward these without a word, or panic. Ours are refused where they are made.
+            // raft-rs would silently forward these, or panic. Our followers reject such requests instead of forwarding
+            // them.
             MessageType::MsgPropose | MessageType::MsgTransferLeader => true,
-            // It would forward this one too, and takes a context for granted.
+            // On a follower raft-rs would forward a ReadIndex request. It also assumes that the context is present.
             MessageType::MsgReadIndex => !self.leads() || message.entries.len() != 1,
-            // The only voter would lead before its log is durable.
+            // A sole voter would become leader before its log is durable.
             MessageType::MsgTimeoutNow => self.row.voters == [own],
             MessageType::MsgAppend => has_gap(message),
-            // A late rejection of an index that has matched since would move `next` behind `matched` (raft-rs #557).
+            // A stale rejection of an index that has since matched would move `next` below `matched` (raft-rs #557).
             MessageType::MsgAppendResponse => {
                 let progress = raft.prs().get(message.from);
                 let is_late = message.reject && progress.is_some_and(|progress| message.reject_hint < progress.matched);
@@ -148,20 +150,22 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// The store of `replica` cannot be reached: raft-rs probes it instead of streaming, and it gets no leadership
-    /// until it is heard again.
+    /// Reports that the store of `replica` is unreachable. raft-rs then probes the replica instead of streaming to it,
+    /// and leadership is not transferred to it until it is heard from again.
     pub fn unreachable(&mut self, replica: ReplicaId) {
         self.raft.report_unreachable(replica.0);
         self.peers.mark_unreachable(replica.0);
         self.end_transfer_to(replica);
     }
 
+    /// Converts raft-rs messages and adds them to `to`. Holds back appends that exceed the send window, fenced read
+    /// indexes, and snapshots that are not filled yet.
     pub(super) fn collect_messages(&mut self, messages: Vec<Message>, to: &mut Vec<Outgoing>) {
         for mut message in messages {
             match message.get_msg_type() {
                 MessageType::MsgAppend => {
                     let Some(bulk) = self.pass_append(&mut message) else { continue };
-                    // raft-rs does not use this field of an append, and neither do older builds.
+                    // raft-rs does not use `reject_hint` in appends, so it carries the index that all replicas have.
                     message.reject_hint = self.replicated();
                     to.extend(self.to_outgoing(&message).map(|outgoing| Outgoing { bulk, ..outgoing }));
                     continue;
@@ -185,7 +189,8 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// `None` if the receiver's store is not known: the replica was removed, or is not there yet.
+    /// Encodes and addresses a raft-rs message. Returns `None` if the receiver's store is unknown, because the replica
+    /// was removed or has not been added yet.
     pub(super) fn to_outgoing(&self, message: &Message) -> Option<Outgoing> {
         let find = |id: u64| {
             let id = ReplicaId(id);
@@ -197,13 +202,14 @@ impl<M: Machine> Group<M> {
         let bytes = message.write_to_bytes().expect("a message encodes");
         let kind = message.get_msg_type();
         let is_snapshot = kind == MessageType::MsgSnapshot;
-        // The receiver may have to create its replica first, which it does only where the range is free.
+        // Include the key range if the receiver may have to create its replica, which it does only if the range is
+        // free.
         let may_create = is_snapshot || self.has_acknowledged_nothing(ReplicaId(message.to)) || asks_for_vote(kind);
         let bulk = bytes.len() > BULK_BYTES.get() || is_snapshot;
         let machine = self.machine.as_ref();
         let epoch = machine.map_or(Epoch::NONE, M::epoch);
         let range = machine.filter(|_| may_create).and_then(M::range).cloned();
-        // raft-rs cannot mark heartbeats, so those of the turn in which the leader went quiet get a mark here.
+        // raft-rs has no quiesce flag, so set ours on the heartbeats of the turn in which the leader quiesced.
         let quiet = match kind {
             MessageType::MsgHeartbeat if self.quiescence.is_announcing && self.quiescence.is_quiet => {
                 Some(self.raft.raft_log.last_index())
@@ -215,24 +221,25 @@ impl<M: Machine> Group<M> {
         Some(Outgoing { message, bulk, is_snapshot })
     }
 
-    /// On a leader: whether `replica` has acknowledged nothing yet.
+    /// On a leader: returns whether `replica` has not acknowledged any entry yet.
     fn has_acknowledged_nothing(&self, replica: ReplicaId) -> bool {
         self.leads() && self.raft.prs().get(replica.0).is_some_and(|progress| progress.matched == 0)
     }
 
-    /// On a leader: whether `replica` is a learner that has acknowledged nothing yet.
+    /// On a leader: returns whether `replica` is a learner that has not acknowledged any entry yet.
     pub fn is_new_learner(&self, replica: ReplicaId) -> bool {
         self.row.learners.contains(&replica.0) && self.has_acknowledged_nothing(replica)
     }
 }
 
-/// Whether the entries of an append have a gap, or follow on an entry without a term.
+/// Returns whether an append is malformed: its entries are not contiguous, or one of them or the preceding entry has no
+/// term.
 fn has_gap(append: &Message) -> bool {
     let follows = |(nth, entry): (u64, &Entry)| entry.term != 0 && entry.index.checked_sub(append.index) == Some(nth);
     append.log_term == 0 || !(1..).zip(append.entries.iter()).all(follows)
 }
 
-/// Whether the sender is a candidate, in the pre-vote phase or after it.
+/// Returns whether the message is a vote or pre-vote request.
 fn asks_for_vote(kind: MessageType) -> bool {
     matches!(kind, MessageType::MsgRequestVote | MessageType::MsgRequestPreVote)
 }

@@ -1,5 +1,5 @@
-//! One replica of one raft group, as a value: `step` and `tick` take input, `ready` gives output, `advance` confirms
-//! it.
+//! One replica of a raft group, as a plain value. `step` and `tick` take input, `ready` returns output, and `advance`
+//! reports that the output's batch is committed.
 
 mod apply;
 mod apply_queue;
@@ -66,60 +66,63 @@ use crate::{
     wire::{RaftMessage, decode, encode},
 };
 
-/// Bytes. A larger message goes over the bulk channel, so that it does not delay heartbeats.
+/// The size in bytes above which a message uses the bulk channel, so that it does not delay heartbeats.
 const BULK_BYTES: Threshold<usize> = threshold!("bulk-message-bytes", 256 << 10);
-/// An entry ends with so many commands that may read a row without replacing it.
+/// The maximum number of commands per entry that may read a row without replacing it.
 const ROW_READS_MAX: Threshold<u32> = threshold!("entry-row-reads", 32);
-/// Senders outside of the descriptor whose stores are remembered.
+/// The maximum number of remembered senders that are not in the shard's descriptor.
 const STRANGERS_MAX: Threshold<usize> = threshold!("unknown-senders", 64);
-/// A snapshot without progress for this many election time-outs is lost, and is sent again.
+/// The number of election timeouts without progress after which a snapshot is considered lost and is resent.
 const SNAPSHOT_ELECTIONS: usize = 4;
-/// No replica has missed more elections than this.
+/// Messages that are more than this many terms ahead are dropped, because no replica can have missed so many elections.
 const TERMS_AHEAD_MAX: u64 = 1 << 32;
 
-/// A raft message and how to send it.
+/// An outgoing raft message, with instructions for sending it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Outgoing {
-    /// raft-rs's message, with sender and receiver.
+    /// The encoded raft-rs message, with its sender and receiver.
     pub message: RaftMessage,
-    /// Whether it goes over the bulk channel.
+    /// Whether to send the message over the bulk channel.
     pub bulk: bool,
-    /// Whether it announces a snapshot. The holder reads the rows from the view of this turn.
+    /// Whether the message announces a snapshot. If so, the group's owner must read the snapshot's rows from this
+    /// turn's view.
     pub is_snapshot: bool,
 }
 
-/// The output of a turn. `send_before_commit`, `reads` and `refused_reads` may leave before the batch is committed, and
-/// so may `outcomes` if there are no events. All else must wait. The commit is durable unless the batch
-/// [may be lost](Batch::skip_sync).
+/// The output of one turn of a group.
+///
+/// `send_before_commit`, `reads` and `refused_reads` may be handled before the batch is committed, and so may
+/// `outcomes` if there are no events. Everything else must wait for the commit, which is durable unless the batch
+/// [skips its sync](Batch::skip_sync).
 #[derive(Debug)]
 pub struct GroupReady<R, E> {
-    /// Messages that may leave before the batch is committed.
+    /// Messages that may be sent before the batch is committed.
     pub send_before_commit: Vec<Outgoing>,
-    /// Messages that must not leave before the batch is committed.
+    /// Messages that must not be sent until the batch is committed.
     pub send_after_commit: Vec<Outgoing>,
-    /// Results of proposals. The log of a majority has what was applied, so the proposers may hear of it before the
-    /// batch is committed. If there are events, the results wait for the commit.
+    /// The results of proposals. Applied entries are already durable on a quorum, so the results may be returned before
+    /// the batch is committed. If there are events, the results must wait for the commit.
     pub outcomes: Vec<(Token, Outcome<R>)>,
-    /// Reads that can be answered from the batch's view.
+    /// Reads that can now be served from the batch's view.
     pub reads: Vec<Token>,
-    /// Reads that are refused.
+    /// Reads that were rejected.
     pub refused_reads: Vec<Token>,
     /// Events for the store, to be handled in the same batch.
     pub events: Vec<E>,
-    /// The last applied entry that had a time.
+    /// The last entry applied in this turn that carried a proposal timestamp.
     pub timed: Option<Timed>,
-    /// Facts for the simulator.
+    /// Trace events for the simulator and the metrics.
     pub facts: Vec<Fact>,
 }
 
-/// An applied entry that had a time. A snapshot counts as one.
+/// The position of an applied entry that carried a proposal timestamp. An installed snapshot counts as such an entry.
 #[derive(Clone, Copy, Debug)]
 pub struct Timed {
     /// The index of the entry.
     pub index: u64,
     /// The term of the entry.
     pub term: u64,
-    /// Whether it is the last entry of a snapshot.
+    /// Whether the entry is the last one covered by an installed snapshot.
     pub is_snapshot: bool,
 }
 
@@ -141,18 +144,18 @@ impl<R, E> Default for GroupReady<R, E> {
 /// The state of a replica, for heartbeats and administrators.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Status {
-    /// Whether this replica leads.
+    /// Whether this replica is the leader.
     pub leads: bool,
-    /// Its term.
+    /// The replica's current term.
     pub term: u64,
     /// The leader, if one is known.
     pub leader: ReplicaId,
     /// Last applied index.
     pub applied: u64,
-    /// On a leader: replicas that were heard lately, answer in time, and lack no entry that is not in the log any more.
+    /// On a leader: the replicas that respond promptly, were heard from recently, and need no compacted entries.
     pub caught_up: Vec<ReplicaId>,
-    /// On a leader: replicas that have not answered for an election time-out, and for how long. Silence counts from
-    /// this leader's election at the earliest.
+    /// On a leader: the replicas that have not responded for an election timeout, and for how long. The time counts
+    /// from this leader's election at the earliest.
     pub silent: Vec<(ReplicaId, Duration)>,
 }
 
@@ -165,60 +168,67 @@ pub struct Group<M: Machine> {
     row: GroupRow,
     machine: Option<M>,
     rng: Rng,
+    /// The current randomized election timeout, in ticks.
     election_ticks: usize,
+    /// The term and role as of the last call of [`Self::notice_role_change`].
     seen: (u64, StateRole),
     proposals: Proposals,
     reads: Reads,
     unapplied: ApplyQueue,
     cold_log: ColdLog,
     hashes: RecentHashes,
-    /// The bytes of entries that the store's budget leaves to this log.
+    /// The size in bytes to which the next turn must compact the log to meet the store's budget. `u64::MAX` means no
+    /// limit.
     log_bytes_max: u64,
-    /// Boxed, since it is a third of a group, and needed only within a turn.
+    /// The raft-rs `Ready` between `ready` and `advance`. Boxed because it makes up a third of a group's size and is
+    /// needed only during a turn.
     outstanding: Option<Box<raft::Ready>>,
-    /// Output that arose between turns.
+    /// Output produced between turns, which the next turn returns.
     next_ready: GroupReady<M::Reply, M::Event>,
-    /// Stores of replicas that sent a message, so that a replica without a descriptor can answer.
+    /// Senders that are not in the local descriptor. Their stores are remembered so that this replica can respond, even
+    /// if it has no descriptor yet.
     heard: BTreeMap<ReplicaId, Peer>,
-    /// Ticks of the store.
+    /// The store's tick counter as of the last tick.
     ticks: u64,
     /// The time of the last tick, if there was one.
     now: Option<Instant>,
-    /// The tick at which role or term changed last.
+    /// The tick at which the role or term last changed.
     changed_at: u64,
     hand_over: HandOver,
-    /// Bytes of entries that a turn reads for one follower that lags.
+    /// The maximum bytes of entries that one turn reads from disk for a lagging follower.
     read_bytes_max: u64,
-    /// See [`witness`].
+    /// Whether this replica votes and appends but does not apply; see [`witness`].
     is_witness: bool,
-    /// On a follower: the last index that every replica has, by its leader.
+    /// On a follower: the highest index that every replica has, as last reported by the leader.
     heard_replicated: u64,
-    /// The commit index of the last [`Fact::Committed`].
+    /// The commit index last reported in a [`Fact::Committed`].
     reported_commit: u64,
-    /// Whether a replica has joined, returned or got a snapshot since [`Self::take_has_newcomer`] was called.
+    /// Whether a replica has joined, reconnected or received a snapshot since the last call of
+    /// [`Self::take_has_newcomer`].
     has_newcomer: bool,
-    /// Whether it has [left](Self::leave) its group. Then it takes no messages, and does not campaign.
+    /// Whether this replica has [left](Self::leave) its group. If so, it ignores messages and does not campaign.
     has_left: bool,
-    /// Whether the simulator checks its facts.
+    /// Whether the simulator is checking this group's trace events.
     has_observer: bool,
-    /// On a follower: the last appends, the older one first.
+    /// On a follower: the arrival records of the last two appends, oldest first.
     arrivals: [Arrival; 2],
-    /// The lowest index in any append since this replica was opened.
+    /// The lowest entry index received in any append since this replica was opened.
     first_arrived: u64,
-    /// Epoch, leader and term at the last call of [`Self::take_has_news`].
+    /// The epoch, leader and term as of the last call of [`Self::take_has_news`].
     reported: Option<(Epoch, ReplicaId, u64)>,
     growth: busy::Growth,
     peers: Peers,
     fence: Fence,
     fork_check: fork::ForkCheck,
-    /// Snapshot messages whose content the next turn reads from its view.
+    /// Placeholder snapshot messages, which the next turn fills from its view.
     unfilled_snapshots: Vec<Message>,
     quorum: QuorumCheck,
     quiescence: Quiescence,
 }
 
 impl<M: Machine> Group<M> {
-    /// Writes the first replica of a new group: truncated log, durable membership, and `machine` as its data.
+    /// Writes the initial state of a replica in a new group: a truncated log, the membership `peers`, and the metadata
+    /// of `machine`.
     pub fn write_first(
         shard: ShardId,
         replica: ReplicaId,
@@ -230,65 +240,68 @@ impl<M: Machine> Group<M> {
         Log::write_first(shard, batch)
     }
 
-    /// Writes a replica that waits for a snapshot. `first_conf_ver` is the `conf_ver` of the leader or candidate that
-    /// counts on it.
+    /// Writes an empty replica that waits for a snapshot. `first_conf_ver` is the `conf_ver` of the leader or candidate
+    /// whose message created the replica.
     pub fn write_uninitialised(shard: ShardId, replica: ReplicaId, first_conf_ver: u64, batch: &mut Batch) {
         GroupRow::uninitialised(replica, first_conf_ver).write(shard, batch);
     }
 
-    /// Removes log, hard state and row of this replica. The store removes the machine's data.
+    /// Deletes the replica's log, hard state and apply state. The store deletes the state machine's data.
     pub fn erase(&self, batch: &mut Batch) {
         self.raft.store().erase(batch);
         batch.delete(Table::Group, group_key(self.shard));
     }
 
-    /// As [`Self::erase`], for a replica that cannot be opened.
+    /// Deletes the log, hard state and apply state of a replica that cannot be opened.
     pub fn erase_unopened(shard: ShardId, batch: &mut Batch) -> Result<(), EngineError> {
         Log::erase_unopened(shard, batch)?;
         batch.delete(Table::Group, group_key(shard));
         Ok(())
     }
 
-    /// Limits the entries that the next turn reads for followers that lag.
+    /// Limits the bytes of log entries that the next turn reads from disk for a lagging follower.
     pub fn limit_log_reads(&mut self, bytes: u64) {
         self.read_bytes_max = bytes;
     }
 
-    /// Limits the old rows that the next turn reads to apply entries. The last entry may exceed the limit.
+    /// Limits the bytes of existing rows that the next turn reads while applying entries. The last entry may exceed the
+    /// limit.
     pub(crate) fn limit_row_reads(&mut self, bytes: u64) {
         self.unapplied.limit_row_reads(bytes);
     }
 
-    /// The part of [`Self::limit_row_reads`] that the turn has not used.
+    /// Returns how many bytes of the budget from [`Self::limit_row_reads`] are still unused.
     pub(crate) fn row_bytes_left(&self) -> u64 {
         self.unapplied.row_bytes_left()
     }
 
-    /// The `conf_ver` of the membership that first counted on this replica.
+    /// Returns the `conf_ver` of the leader or candidate whose message created this replica.
     pub fn first_conf_ver(&self) -> u64 {
         self.row.first_conf_ver
     }
 
-    /// The newest membership that is known to have this replica. Only a newer one without it removes it.
+    /// Returns the newest `conf_ver` known to include this replica. Only a newer membership that excludes the replica
+    /// may remove it.
     pub fn conf_ver(&self) -> u64 {
         let first = self.row.first_conf_ver;
         let Some(machine) = &self.machine else { return first };
-        // The change that removed the replica made the number higher by one.
+        // If the replica has applied its own removal, that change incremented `conf_ver`, so subtract one.
         machine.epoch().conf_ver.saturating_sub(u64::from(!self.row.is_member())).max(first)
     }
 
-    /// The number of proposals and reads that wait for their result.
+    /// Returns the number of pending proposals and reads.
     pub fn waiting(&self) -> usize {
         self.proposals.len() + self.reads.len()
     }
 
-    /// As [`Self::waiting`], with the results that the next turn will report.
+    /// Returns the number of pending proposals and reads, plus the results that the next turn has yet to report.
     pub fn unanswered(&self) -> usize {
         self.waiting() + self.next_ready.outcomes.len() + self.next_ready.refused_reads.len()
     }
 
-    /// Opens the replica of `shard` from `view`. `ticks` is the counter of [`Self::tick`]: the group may lead before
-    /// its first tick, and must count the silence of its followers from now.
+    /// Opens the replica of `shard` from `view`. `ticks` is the current value of the counter passed to [`Self::tick`].
+    /// It is needed because the replica may become leader before its first tick, and must measure the silence of its
+    /// followers from now.
     pub fn open(
         shard: ShardId,
         incarnation: Incarnation,
@@ -302,7 +315,7 @@ impl<M: Machine> Group<M> {
         let machine = if row.is_initialised() { Some(M::open(&row.machine, view)?) } else { None };
         planted!(ApplyTwice if row.applied > row.truncated, let row = GroupRow { applied: row.applied - 1, ..row });
         let log = Log::open(shard, &row, view)?;
-        // A folder in its first run is no copy.
+        // A data directory in its first incarnation cannot be a restored copy.
         let may_be_restored = incarnation.number() > 1;
         let raft = Node::open(&config, &row, log, may_be_restored)
             .map_err(|error| EngineError::Damaged(format!("{shard}: {error}")))?;
@@ -357,73 +370,76 @@ impl<M: Machine> Group<M> {
         })
     }
 
-    /// This replica's id.
+    /// Returns this replica's id.
     pub fn replica(&self) -> ReplicaId {
         self.row.replica
     }
 
-    /// The state machine; `None` before the first snapshot.
+    /// Returns the state machine, or `None` before the first snapshot.
     pub fn machine(&self) -> Option<&M> {
         self.machine.as_ref()
     }
 
-    /// The last applied index, and the state machine.
+    /// Returns the applied index and the state machine, or `None` before the first snapshot.
     pub(crate) fn applied_machine(&self) -> Option<(u64, &M)> {
         Some((self.row.applied, self.machine.as_ref()?))
     }
 
-    /// Without an observer, its facts lack what only the simulator's checks need.
+    /// Sets whether the simulator observes this group. If not, trace events omit the details that only its checks need.
     pub(crate) fn set_has_observer(&mut self, has_observer: bool) {
         self.has_observer = has_observer;
     }
 
-    /// The state machine, to take out what is not replicated.
+    /// Returns the state machine mutably, only so that the caller can drain state that is not replicated.
     pub(crate) fn machine_mut(&mut self) -> Option<&mut M> {
         self.machine.as_mut()
     }
 
-    /// The shard whose keys the next committed entry needs. The replica applies nothing meanwhile.
+    /// Returns the shard whose key range the next committed entry claims. The replica applies nothing until the claim
+    /// is granted.
     pub(crate) fn claim(&self) -> Option<&Shard> {
-        // A snapshot that raft has just taken covers that entry, and its rows lie at those keys already.
+        // If raft-rs has just accepted a snapshot, it covers that entry, and its rows already occupy the range.
         self.unapplied.claim().filter(|_| self.raft.snap().is_none())
     }
 
-    /// Those keys are free during the next turn.
+    /// Allows the next turn to apply the entry that claims a key range. The caller guarantees that the range is free
+    /// during that turn.
     pub(crate) fn grant_claim(&mut self) {
         self.unapplied.grant_claim();
     }
 
-    /// Whether it has [left](Self::leave) its group.
+    /// Returns whether this replica has [left](Self::leave) its group.
     pub(crate) fn has_left(&self) -> bool {
         self.has_left
     }
 
-    /// The ids of the voters, ascending.
+    /// Returns the ids of the voters in ascending order.
     pub fn voters(&self) -> Vec<ReplicaId> {
         let mut voters: Vec<_> = self.row.voters.iter().copied().map(ReplicaId).collect();
         voters.sort();
         voters
     }
 
-    /// On a leader: whether a replica has joined, returned or got a snapshot since the last call.
+    /// On a leader: returns whether a replica has joined, reconnected or received a snapshot since the last call.
     pub fn take_has_newcomer(&mut self) -> bool {
         std::mem::take(&mut self.has_newcomer)
     }
 
-    /// Whether its epoch, leader or term has changed since the last call.
+    /// Returns whether the epoch, leader or term has changed since the last call.
     pub(crate) fn take_has_news(&mut self) -> bool {
         let (leader, term) = self.leadership();
         let news = self.machine.as_ref().map(|machine| (machine.epoch(), leader, term));
         std::mem::replace(&mut self.reported, news) != news
     }
 
-    /// The term and the last index of a leader that has applied its whole log, and has no proposal for it.
+    /// Returns the term and last index if this replica is the leader, has applied its whole log, and has no pending
+    /// proposals.
     pub(crate) fn applied_log(&self) -> Option<(u64, u64)> {
         let last = self.raft.raft_log.last_index();
         (self.leads() && self.row.applied == last && self.proposals.len() == 0).then_some((self.raft.term, last))
     }
 
-    /// The state of this replica now.
+    /// Returns the current status of this replica.
     pub fn status(&self) -> Status {
         let raft = &self.raft;
         let mut status = Status {
@@ -454,8 +470,8 @@ impl<M: Machine> Group<M> {
         status
     }
 
-    /// A tick. `ticks` is the store's counter, since a quiet group misses ticks; `lost` are the stores that have gone
-    /// silent.
+    /// Advances the group's timers. `ticks` is the store's tick counter, which is needed because a quiesced group
+    /// misses ticks. `lost` contains the stores that have stopped responding.
     pub fn tick(&mut self, now: Instant, ticks: u64, lost: &BTreeSet<StoreId>) {
         self.ticks = ticks;
         if self.now.replace(now).is_none() {
@@ -479,6 +495,7 @@ impl<M: Machine> Group<M> {
     }
 }
 
+/// Picks a random election timeout in `election_ticks..2 * election_ticks`.
 pub(super) fn draw(rng: &mut Rng, election_ticks: usize) -> usize {
     rng.between(election_ticks as u64, 2 * election_ticks as u64 - 1) as usize
 }

@@ -1,12 +1,13 @@
-//! What a replica knows of the others, beyond raft-rs's `Progress`. Nearly all of it is for a leader.
+//! Per-peer state beyond the `Progress` of raft-rs. Almost all of it is used only by a leader.
 //!
-//! | field | a change of role or term | the peer's removal |
+//! | field | on a role or term change | on the peer's removal |
 //! |---|---|---|
-//! | `flow`, `round` | clears it | clears it |
-//! | `heard_at`, `returned_at`, `recovering_until` | | clears it |
+//! | `flow`, `round` | cleared | cleared |
+//! | `heard_at`, `returned_at`, `recovering_until` | | cleared |
 //! | `is_unreachable`, `is_absent`, `snapshot_idle_ticks` | | |
 //!
-//! The last three end by their own events: a message, the next quiet time, and the end of the snapshot.
+//! The last three fields are cleared by their own events: the peer's next message, the next quiescence, and the end of
+//! the snapshot transfer.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -14,24 +15,26 @@ use super::flow::Flow;
 
 #[derive(Clone, Copy, Default, PartialEq)]
 struct PeerState {
-    /// The tick of its last message.
+    /// The tick at which the peer's last message arrived.
     heard_at: Option<u64>,
-    /// The tick at which it was heard again after a silence.
+    /// The tick at which the peer was first heard from again after being silent.
     returned_at: Option<u64>,
-    /// Whether its store could not be reached since its last message.
+    /// Whether the peer's store was reported unreachable since its last message.
     is_unreachable: bool,
-    /// Whether its store was lost when the group went quiet, so that its silence goes on.
+    /// Whether the peer's store was lost when the group quiesced. If so, its silence keeps counting during quiescence.
     is_absent: bool,
-    /// The time that it took to answer the last round of heartbeats.
+    /// The time that the peer took to respond to its last heartbeat round.
     round: Option<Duration>,
     flow: Flow,
-    /// While it gets a snapshot: the ticks since more of that has arrived.
+    /// While the peer is receiving a snapshot: the ticks since the transfer last made progress.
     snapshot_idle_ticks: Option<usize>,
-    /// If it gets a snapshot or got one lately: the tick until which the log keeps the entries after that.
+    /// If the peer is receiving a snapshot or did so recently: the tick until which the log retains the entries after
+    /// that snapshot.
     recovering_until: Option<u64>,
 }
 
-/// The states by replica id, ascending. A group has few peers, and a store has many groups, so this is no tree.
+/// The state of each peer, sorted by replica id. A vector is used instead of a tree because a group has few peers and a
+/// store has many groups.
 #[derive(Default)]
 pub(super) struct Peers(Vec<(u64, PeerState)>);
 
@@ -59,14 +62,14 @@ impl Peers {
         self.0.iter_mut().map(|(_, peer)| peer)
     }
 
-    /// The role or the term has changed.
+    /// Resets round latencies and flow control after the role or term has changed.
     pub fn change_role(&mut self) {
         for peer in self.all() {
             (peer.round, peer.flow) = (None, Flow::default());
         }
     }
 
-    /// The membership has changed at the tick `now`. New members start without silence.
+    /// Updates the peers after a membership change at tick `now`. New members count as just heard from.
     pub fn change_members(&mut self, members: &BTreeSet<u64>, now: u64) {
         for (_, removed) in self.0.iter_mut().filter(|(id, _)| !members.contains(id)) {
             let PeerState { is_unreachable, is_absent, snapshot_idle_ticks, .. } = *removed;
@@ -79,9 +82,9 @@ impl Peers {
     }
 }
 
-/// Liveness.
+/// Liveness tracking.
 impl Peers {
-    /// A member has sent a message at the tick `now`.
+    /// Records a message from member `id` at tick `now`.
     #[inline]
     pub fn hear(&mut self, id: u64, now: u64, was_silent: bool) {
         let peer = self.entry(id);
@@ -104,7 +107,7 @@ impl Peers {
         self.entry(id).is_unreachable = true;
     }
 
-    /// Whether it had counted as unreachable.
+    /// Marks `id` as reachable, and returns whether it was marked unreachable before.
     #[inline]
     pub fn mark_reachable(&mut self, id: u64) -> bool {
         self.get_mut(id).is_some_and(|peer| std::mem::take(&mut peer.is_unreachable))
@@ -114,7 +117,7 @@ impl Peers {
         self.get(id).is_some_and(|peer| peer.is_unreachable)
     }
 
-    /// The group goes quiet without the replicas in `absent`.
+    /// Records which replicas are `absent` as the group quiesces.
     pub fn go_quiet(&mut self, absent: &BTreeSet<u64>) {
         for peer in self.all() {
             peer.is_absent = false;
@@ -128,7 +131,8 @@ impl Peers {
         self.get(id).is_some_and(|peer| peer.is_absent)
     }
 
-    /// The group wakes at the tick `now`. A replica that was there when it went quiet has not been silent since.
+    /// Resets the silence of the peers when the group wakes at tick `now`, except for those that were absent when it
+    /// quiesced.
     pub fn wake(&mut self, now: u64) {
         for peer in self.all().filter(|peer| !peer.is_absent && peer.heard_at.is_some()) {
             peer.heard_at = Some(now);
@@ -150,7 +154,7 @@ impl Peers {
     }
 }
 
-/// Appends and snapshots.
+/// Flow control and snapshot transfers.
 impl Peers {
     #[inline]
     pub fn flow(&self, id: u64) -> Option<&Flow> {
@@ -165,7 +169,7 @@ impl Peers {
         self.entry(id).snapshot_idle_ticks = Some(0);
     }
 
-    /// More of its snapshot has arrived.
+    /// Records progress of the snapshot transfer to `id`.
     pub fn advance_snapshot(&mut self, id: u64) {
         if let Some(PeerState { snapshot_idle_ticks: Some(ticks), .. }) = self.get_mut(id) {
             *ticks = 0;
@@ -178,7 +182,8 @@ impl Peers {
         }
     }
 
-    /// Counts a tick for each snapshot. Gives the receivers of those that have been idle for more than `timeout` ticks.
+    /// Advances the idle timer of each snapshot transfer. Returns the receivers whose transfer has been idle for more
+    /// than `timeout` ticks.
     pub fn tick_snapshots(&mut self, timeout: usize) -> Vec<u64> {
         let mut late = Vec::new();
         for (id, peer) in &mut self.0 {

@@ -1,44 +1,44 @@
-//! A group without traffic goes quiet: no ticks, no messages (CockroachDB's quiescence, TiKV's hibernation).
+//! Quiescence: an idle group stops ticking and sending messages (as in CockroachDB; TiKV calls it hibernation).
 //!
-//! A leader goes quiet when there has been nothing to do for a while, and each replica that answers has the whole log.
-//! Its last heartbeat says so, and followers whose log ends at the same committed entry go quiet too. A follower that
-//! missed the heartbeat goes on ticking, campaigns in the end, and so wakes the group.
+//! A leader quiesces after it has been idle for a while and every responsive replica has the whole log. Its last
+//! heartbeat announces this, and followers whose log ends at the same committed entry quiesce too. A follower that
+//! missed the heartbeat keeps ticking and eventually campaigns, which wakes the group.
 //!
-//! A proposal, a read that is not [confirmed directly](super::direct), or any message but a late one wakes a group.
-//! Stores watch each other in place of their groups
-//! ([`crate::store`]): when a store is lost, the groups wake that it led, and so do the leaders that have a follower
-//! there.
+//! A group wakes on a proposal, on a read that is not [confirmed directly](super::direct), and on any message that is
+//! not stale. Stores monitor each other on behalf of their groups ([`crate::store`]). When a store is lost, the groups
+//! that it led wake up, and so do the leaders that have a follower on it.
 //!
-//! Safety does not depend on any of this. A quiet replica behaves like one whose clock stands still.
+//! Safety does not depend on quiescence. A quiesced replica behaves like one whose clock has stopped.
 
 use super::*;
 use crate::probe::probe;
 
-/// The quiet state of a group.
+/// The quiescence state of a replica.
 #[derive(Default)]
 pub(super) struct Quiescence {
-    /// Whether this replica is quiet, see [`Group::is_quiet`].
+    /// Whether this replica is quiesced; see [`Group::is_quiet`].
     pub is_quiet: bool,
-    /// Whether the heartbeats that announce quiet are still in raft-rs.
+    /// Whether the heartbeats that announce quiescence are still queued in raft-rs.
     pub is_announcing: bool,
-    /// The tick since which there has been nothing to do.
+    /// The tick since which the group has been idle.
     pub idle_since: u64,
 }
 
 impl<M: Machine> Group<M> {
-    /// Whether this replica neither ticks nor sends heartbeats.
+    /// Returns whether this replica is quiesced, meaning that it neither ticks nor sends heartbeats.
     pub fn is_quiet(&self) -> bool {
         self.quiescence.is_quiet
     }
 
-    /// Ticks again. A leader gives its followers a full time-out before it counts them as silent.
+    /// Wakes a quiesced group and resets its idle timer. A leader gives its followers a full election timeout before it
+    /// considers them silent.
     pub fn wake(&mut self) {
         self.quiescence.idle_since = self.ticks;
         self.tick_again();
     }
 
-    /// As [`Self::wake`], for a request. A quiet follower wakes its leader too, which the request may never do: two
-    /// followers that ticked without their leader would elect another one.
+    /// Wakes the group for a client request. A quiesced follower also wakes its leader, which the request may never
+    /// reach. Otherwise two followers could tick without their leader and elect a new one.
     pub(super) fn wake_for_request(&mut self) {
         if self.quiescence.is_quiet && self.raft.has_leader() {
             self.raft.wake_leader();
@@ -46,7 +46,7 @@ impl<M: Machine> Group<M> {
         self.wake();
     }
 
-    /// As [`Self::wake`], but the group may go quiet again soon: there is no work.
+    /// Resumes ticking without resetting the idle timer, so the group may quiesce again soon.
     pub(super) fn tick_again(&mut self) {
         if !self.quiescence.is_quiet {
             return;
@@ -60,8 +60,8 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// Whether this is a quiet follower, and the message a late one whose answer would not wake the leader. Two
-    /// followers that ticked without their leader would elect another one.
+    /// Returns whether a quiesced follower should stay quiesced on `message`, because the message is stale and the
+    /// response would not wake the leader. Otherwise two followers could tick without their leader and elect a new one.
     pub(super) fn sleeps_through(&self, message: &Message) -> bool {
         use MessageType::{MsgAppend, MsgHeartbeat, MsgSnapshot, MsgTimeoutNow};
         if !self.quiescence.is_quiet || self.leads() {
@@ -71,8 +71,8 @@ impl<M: Machine> Group<M> {
         message.term < self.raft.term || message.term == self.raft.term && !is_order
     }
 
-    /// The leader's store has been silent for an election time-out. The replica campaigns as if it had counted that
-    /// time itself.
+    /// Wakes a follower whose leader's store has been silent for an election timeout. The replica campaigns as if it
+    /// had been ticking for that time.
     pub fn wake_to_campaign(&mut self) {
         probe!(Raft, self.quiescence.is_quiet && !self.leads(), "a quiet follower wakes to campaign");
         self.wake();
@@ -81,7 +81,7 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// On a leader that ticks: goes quiet if it can, and sends one more heartbeat that says so.
+    /// Quiesces a leader that has been idle for long enough, and announces this in a final heartbeat.
     pub(super) fn may_go_quiet(&mut self, lost: &BTreeSet<StoreId>) {
         let after = self.config.quiet_after_ticks;
         if after == 0 || !self.leads() || self.ticks - self.quiescence.idle_since < after || !self.is_settled(lost) {
@@ -99,9 +99,9 @@ impl<M: Machine> Group<M> {
         self.raft.ping();
     }
 
-    /// Whether nothing is pending and each replica has the whole log, except for those on lost stores. The return of
-    /// such a store wakes the group. A learner that has acknowledged nothing may not exist yet, so its store would not
-    /// wake the group.
+    /// Returns whether nothing is pending and every replica has the whole log. Replicas on `lost` stores are exempt,
+    /// because the group wakes when such a store returns. A learner that has acknowledged nothing is not exempt: it may
+    /// not exist yet, so its store would not wake the group.
     fn is_settled(&self, lost: &BTreeSet<StoreId>) -> bool {
         let raft = &self.raft;
         let last = raft.raft_log.last_index();
@@ -118,7 +118,7 @@ impl<M: Machine> Group<M> {
             let is_voter = self.row.voters.contains(id);
             voters += usize::from(is_voter);
             let is_absent = absent.contains(id) && !self.is_new_learner(ReplicaId(*id));
-            // A broken connection would lose the last heartbeat, and the followers would elect another leader.
+            // A broken connection would drop the final heartbeat, and the followers would then elect another leader.
             let is_reached = !self.is_silent(*id) && !self.peers.is_unreachable(*id);
             let has_all = progress.matched == last && progress.state != raft::ProgressState::Snapshot;
             let is_complete = has_all && !is_absent && is_reached && !self.is_slow(*id);
@@ -136,7 +136,8 @@ impl<M: Machine> Group<M> {
         all.filter(|id| home(*id).is_some_and(|store| stores.contains(&store))).collect()
     }
 
-    /// For how many ticks the leader has not heard `id`. In a quiet group no replica is expected to send anything.
+    /// Returns the number of ticks since the leader last heard from `id`. While the group is quiesced no messages are
+    /// expected, so the result is zero unless the replica was already absent.
     pub(super) fn silence(&self, id: u64) -> u64 {
         let heard = self.peers.heard_at(id).unwrap_or(0).max(self.changed_at);
         if self.quiescence.is_quiet && !self.peers.is_absent(id) { 0 } else { self.ticks - heard }
@@ -146,13 +147,15 @@ impl<M: Machine> Group<M> {
         self.silence(id) > self.config.election_ticks as u64
     }
 
-    /// A heartbeat says that the leader goes quiet with `last` as its last entry.
+    /// Handles a heartbeat announcing that the leader quiesces with `last` as its last index. The follower quiesces too
+    /// if its own log ends at that committed entry.
     pub(super) fn follow_quiet(&mut self, from: ReplicaId, last: u64) {
         let raft = &self.raft;
         let agrees = raft.leader_id == from.0 && raft.raft_log.last_index() == last && raft.raft_log.committed == last;
         self.quiescence.is_quiet = agrees && raft.state == StateRole::Follower && self.config.quiet_after_ticks > 0;
         if self.quiescence.is_quiet {
-            // The leader has answered every question that it got, and this replica counts no ticks from now on.
+            // Reject the remaining reads. The leader has responded to every request that it received, and without ticks
+            // they would never time out.
             self.next_ready.refused_reads.extend(self.reads.give_up_indirect());
         }
     }

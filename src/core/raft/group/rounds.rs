@@ -1,37 +1,38 @@
-//! Rounds of heartbeats. Each asks the followers whether this replica still leads. Reads wait for a round, and a leader
-//! steps down when a majority answers its rounds too late.
+//! Heartbeat rounds, which confirm that this replica is still the leader. Reads wait for a round, and a leader steps
+//! down if a quorum responds to its rounds too late.
 //!
-//! Ongaro's dissertation (section 6.2) demands that a round of heartbeats succeeds within an election time-out. raft-rs
-//! counts any message instead, also the answer to a heartbeat of long ago. So a leader on a slow machine or slow links
-//! would hear all followers late, lead for ever, and serve no request. Here each round has a number: a ReadIndex
-//! carries one ([`Reads::ask`]), and a leader without reads starts a round itself, once in an election time-out, unless
-//! its group is quiet.
+//! Ongaro's dissertation (section 6.2) requires a heartbeat round to succeed within an election timeout. raft-rs
+//! instead counts any message, even the response to a very old heartbeat. A leader with a slow machine or slow links
+//! would thus hear from all followers late, and stay leader forever without serving a request. Here each round is
+//! identified by a ReadIndex context ([`Reads::ask`]). A leader without reads starts a round once per election timeout,
+//! unless its group is quiesced.
 //!
-//! A leader steps down after two election time-outs without a successful round. (Where all replicas are that slow, no
-//! candidate could win either.) A follower that takes longer than one time-out is slow: it does not count as caught up,
-//! and no leadership is transferred to it.
+//! A leader steps down after two election timeouts without a successful round. (If all replicas are that slow, no
+//! candidate could win either.) A follower that takes longer than one timeout is *slow*: it does not count as caught
+//! up, and leadership is not transferred to it.
 //!
-//! A group does not go quiet during a round. When one leader of a store steps down, all quiet leaders of that store
-//! start a round as well ([`crate::store`]). Otherwise each would be found out only by its next request.
+//! A group does not quiesce during a round. When one leader on a store steps down, all quiesced leaders on that store
+//! start a round too ([`crate::store`]). Otherwise each would detect the problem only on its next request.
 //!
-//! Time is measured by the clock and not in ticks: the ticks of a process on a slow disk come late, and missed ones are
-//! not made up for.
+//! Durations are measured by the clock instead of in ticks, because a process with a slow disk ticks late and does not
+//! make up for missed ticks.
 
 use super::*;
 use crate::probe::probe;
 
-/// Reads wait on a follower for an election time-out divided by this.
+/// A follower read times out after the election timeout divided by this value.
 const FOLLOWER_READS: u32 = 4;
 
-/// A replica that was silent gets a leadership after it has answered for so many election time-outs.
+/// The number of election timeouts for which a previously silent replica must be back before leadership is transferred
+/// to it.
 const STEADY_TIMEOUTS: u64 = 3;
 
-/// The rounds of a leader.
+/// The state of a leader's periodic quorum check.
 #[derive(Default)]
 pub(super) struct QuorumCheck {
-    /// The time of the last round.
+    /// The start time of the last heartbeat round.
     pub round_at: Instant,
-    /// Whether this replica gave up its leadership since [`Group::take_gave_up`] was called.
+    /// Whether this replica has stepped down because of slow rounds since the last call of [`Group::take_gave_up`].
     pub gave_up: bool,
 }
 
@@ -40,20 +41,21 @@ impl<M: Machine> Group<M> {
         self.config.tick * self.config.election_ticks as u32
     }
 
-    /// The time of the last tick.
+    /// Returns the time of the last tick.
     pub(super) fn now(&self) -> Instant {
         self.now.unwrap_or_default()
     }
 
-    /// Whether a replica answers, but too late to lead.
+    /// Returns whether replica `id` took longer than an election timeout to respond to its last round, which makes it
+    /// unfit to lead.
     pub(super) fn is_slow(&self, id: u64) -> bool {
         self.peers.round(id).is_some_and(|took| took > self.time_out())
     }
 
-    /// As [`Self::transfer`], unless `to` was silent a moment ago. Its links may come and go, and as a leader it would
-    /// serve only half of the time.
+    /// Transfers leadership like [`Self::transfer`], unless `to` was silent until recently. Its links may be flapping,
+    /// and as leader it would be available only part of the time.
     pub fn transfer_if_steady(&mut self, to: ReplicaId) {
-        // A quiet group counts no ticks.
+        // Wake first, because a quiesced group does not count ticks.
         self.wake();
         let steady_ticks = STEADY_TIMEOUTS * self.config.election_ticks as u64;
         if self.peers.returned_at(to.0).is_none_or(|at| self.ticks >= at + steady_ticks) {
@@ -61,19 +63,20 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// Whether it gave up its leadership since it was asked last.
+    /// Returns whether this replica has stepped down because of slow heartbeat rounds since the last call.
     pub fn take_gave_up(&mut self) -> bool {
         std::mem::take(&mut self.quorum.gave_up)
     }
 
-    /// A quiet leader wakes, and asks for a round at the next tick.
+    /// Wakes a quiesced leader, and makes it start a heartbeat round on the next tick.
     pub fn check_leadership(&mut self) {
         self.wake();
         self.quorum.round_at = Instant::default();
     }
 
-    /// Takes a read. A later turn returns `token` once the read may be answered. A follower takes it if it
-    /// `may_ask_leader` for a read index, unless it is a witness, which would never reach that index.
+    /// Queues a linearizable read. A later turn returns `token` once the read can be served. A follower accepts the
+    /// read only if `may_ask_leader` lets it request a read index. A witness that follows rejects the read, because it
+    /// would never apply up to that index.
     pub fn read(&mut self, token: Token, may_ask_leader: bool) -> Result<(), Refused> {
         let asks_leader = may_ask_leader && !self.is_witness;
         planted!(WitnessServesReads, let asks_leader = may_ask_leader);
@@ -106,7 +109,8 @@ impl<M: Machine> Group<M> {
         Ok(())
     }
 
-    /// Takes a read that needs no read index, since its sender knows how old this replica's rows may be.
+    /// Queues a read of the applied state, without a read index. The sender must have its own bound on how stale this
+    /// replica may be.
     pub fn read_applied(&mut self, token: Token) -> Result<(), Refused> {
         if self.is_witness {
             return Err(Refused::NotLeader);
@@ -114,19 +118,21 @@ impl<M: Machine> Group<M> {
         if self.reads.len() >= self.config.reads_max {
             return Err(Refused::Overloaded);
         }
-        // Every replica has applied index zero, so the next turn gives the read out, also on a candidate.
+        // Index zero is always applied, so the next turn returns the read, even on a candidate.
         self.reads.confirm_one(token, 0, self.now());
         Ok(())
     }
 
-    /// The reads that a read index with this context would confirm. There are none if one has arrived for them before.
+    /// Returns the reads that a read index with this context would confirm. The result is empty if a read index has
+    /// already arrived for them.
     pub fn unconfirmed_reads(&self, context: &[u8]) -> &[Token] {
         let has_index = self.raft.read_states.iter().any(|state| state.request_ctx == context);
         if has_index { &[] } else { self.reads.of_round(context) }
     }
 
-    /// Whether queued reads can start a ReadIndex. Before the term's first commit raft-rs drops that of a leader
-    /// silently. A follower asks its leader for one at a time, so that the next has all reads that came meanwhile.
+    /// Returns whether a ReadIndex round can start for the queued reads. A leader must have committed an entry of its
+    /// term, or raft-rs silently drops the request. A follower keeps only one request in flight, so that the next one
+    /// batches all reads that arrive in the meantime.
     pub(super) fn may_ask(&self) -> bool {
         if self.reads.queued.is_empty() {
             return false;
@@ -144,20 +150,20 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// Asks all followers whether this replica still leads, for all reads that wait for it. A follower asks its leader,
-    /// who does the same and answers with the read index.
+    /// Starts a ReadIndex round for all queued reads. A leader asks its followers to confirm its leadership. A follower
+    /// asks its leader, which runs the round and responds with the read index.
     fn ask_round(&mut self) {
         self.quorum.round_at = self.now();
         if self.row.voters == [self.row.replica.0] {
-            // The only voter sends no heartbeat for it. A learner that was slow once would be slow for ever, and never
-            // vote.
+            // A sole voter sends no heartbeats for a round, so reset the measured latencies. Otherwise a learner that
+            // was slow once would count as slow forever, and never be promoted.
             self.peers.forget_rounds();
         }
         let context = self.reads.ask(self.row.replica.0, self.incarnation.0, self.now());
         self.raft.read_index(context);
     }
 
-    /// How long the sender of `message` took, if it answers a round.
+    /// Records the sender's latency if `message` is the response to a heartbeat round.
     pub(super) fn measure_round(&mut self, message: &Message) {
         let is_answer = message.get_msg_type() == MessageType::MsgHeartbeatResponse && self.leads();
         let is_current = is_answer && message.term == self.raft.term;
@@ -165,14 +171,15 @@ impl<M: Machine> Group<M> {
         if let Some(asked) = asked {
             self.peers.set_round(message.from, self.now().since(asked));
             if self.is_slow(message.from) {
-                // A majority ends a round, so the group may be quiet by now. Only a new round can clear the sender.
+                // A round completes with a quorum, so the group may have quiesced already. Resume ticking, because only
+                // a new round can clear the sender's slow status.
                 self.tick_again();
             }
         }
     }
 
-    /// On a leader that ticks: gives up where the oldest round has taken too long, and asks for a new one when it is
-    /// time.
+    /// Checks the heartbeat rounds on each tick. A leader steps down if its oldest round has timed out, and starts a
+    /// new round when one is due. A follower rejects its reads if they have timed out.
     pub(super) fn count_rounds(&mut self) {
         if !self.leads() {
             return self.refuse_late_reads();
@@ -193,8 +200,8 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// On a follower that ticks: refuses all reads if the leader does not answer soon, or if this replica lacks what
-    /// the leader has committed. The router then asks the leader itself.
+    /// Rejects all reads on a follower if the leader is slow to respond, or if this replica is slow to reach the read
+    /// index. The router then sends the reads to the leader.
     fn refuse_late_reads(&mut self) {
         let patience = self.time_out() / FOLLOWER_READS;
         if self.reads.oldest_unanswered().is_some_and(|asked| self.now().since(asked) > patience) {

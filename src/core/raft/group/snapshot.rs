@@ -1,44 +1,47 @@
-//! Snapshots. When raft-rs asks for one, it gets an empty placeholder. The next turn fills the message with index,
-//! term, membership and the machine's row from its view. The store sends the rows: it recognises the message by
-//! [`Outgoing::is_snapshot`], reads the rows from the same view, and reports the end.
+//! Raft snapshots. When raft-rs requests a snapshot, it gets an empty placeholder. The next turn fills the message with
+//! the index, term, membership and state machine metadata from its view.
+//!
+//! The store streams the rows separately. It recognises the message by [`Outgoing::is_snapshot`], reads the rows from
+//! the same view, and reports when the transfer ends.
 
 use super::*;
 use crate::probe::probe;
 
-/// The use of a snapshot for a replica.
+/// Whether a replica should install an incoming raft snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SnapshotUse {
-    /// It brings what this replica lacks.
+    /// The snapshot contains state that this replica lacks.
     Needed,
-    /// All that it holds is here already.
+    /// The replica already has everything that the snapshot contains.
     Useless,
-    /// It is of an earlier leader, or of a membership without this replica; or this replica is a witness.
+    /// The snapshot comes from a stale leader or its membership excludes this replica, or this replica is a witness.
     Outdated,
 }
 
-/// The metadata of the snapshot in this message.
+/// Returns the metadata of the snapshot in `message`.
 fn metadata(message: &Message) -> &SnapshotMetadata {
     message.get_snapshot().get_metadata()
 }
 
 impl<M: Machine> Group<M> {
-    /// The machine after the snapshot of this message is installed.
+    /// Returns the state machine that installing the snapshot in `message` would produce.
     pub fn machine_of(message: &RaftMessage, view: &View) -> Result<M, EngineError> {
         M::open(&Self::machine_row_of(message)?, view)
     }
 
-    /// The machine's row in the snapshot of this message.
+    /// Extracts the state machine's metadata row from the snapshot in `message`.
     pub(crate) fn machine_row_of(message: &RaftMessage) -> Result<Vec<u8>, EngineError> {
         let message = Message::parse_from_bytes(&message.message).map_err(|e| EngineError::Damaged(e.to_string()))?;
         Ok(decode::<(u64, Vec<u8>)>(&message.get_snapshot().data)?.1)
     }
 
-    /// The index that the snapshot of this message is of; 0 where it cannot be read.
+    /// Returns the index of the snapshot in `message`, or 0 if the message cannot be decoded.
     pub fn snapshot_index(message: &RaftMessage) -> u64 {
         Message::parse_from_bytes(&message.message).map_or(0, |message| metadata(&message).index)
     }
 
-    /// The use of a snapshot for this replica now. raft-rs installs just those that are [`SnapshotUse::Needed`].
+    /// Decides whether this replica should install the snapshot in `message`. raft-rs installs exactly those that are
+    /// [`SnapshotUse::Needed`].
     pub fn judge_snapshot(&self, message: &RaftMessage) -> SnapshotUse {
         let Ok(message) = Message::parse_from_bytes(&message.message) else { return SnapshotUse::Outdated };
         let (metadata, raft) = (metadata(&message), &self.raft);
@@ -47,7 +50,8 @@ impl<M: Machine> Group<M> {
         if message.term < raft.term || self.leads() || !is_member {
             return SnapshotUse::Outdated;
         }
-        // An installation reads the old rows to remove them, and each start would resume it at the damaged page.
+        // A witness with data must not install a snapshot. Installing reads the old rows to delete them, so every
+        // restart would resume the installation and hit the corrupt page again.
         let needed =
             if self.is_witness && self.machine.is_some() { SnapshotUse::Outdated } else { SnapshotUse::Needed };
         if self.unapplied.needs_snapshot() && self.is_covered_by(metadata.index) {
@@ -60,18 +64,18 @@ impl<M: Machine> Group<M> {
         needed
     }
 
-    /// Whether raft-rs waits for that replica to get a snapshot.
+    /// Returns whether this leader is waiting for `replica` to receive a snapshot.
     pub fn is_sending_snapshot(&self, replica: ReplicaId) -> bool {
         let progress = self.raft.prs().get(replica.0);
         self.leads() && progress.is_some_and(|progress| progress.state == raft::ProgressState::Snapshot)
     }
 
-    /// More of a snapshot has arrived at that replica.
+    /// Records progress of the snapshot transfer to `replica`, which resets its timeout.
     pub fn snapshot_moves(&mut self, replica: ReplicaId) {
         self.peers.advance_snapshot(replica.0);
     }
 
-    /// A snapshot has arrived, or never will.
+    /// Reports that the snapshot transfer to `replica` has succeeded or failed.
     pub fn snapshot_ended(&mut self, replica: ReplicaId, has_arrived: bool) {
         if self.is_sending_snapshot(replica) {
             let status = if has_arrived { raft::SnapshotStatus::Finish } else { raft::SnapshotStatus::Failure };
@@ -81,7 +85,8 @@ impl<M: Machine> Group<M> {
         self.has_newcomer |= has_arrived;
     }
 
-    /// A snapshot may be lost; raft-rs would wait for it for ever.
+    /// Fails snapshot transfers that have stopped making progress, so that they are retried. raft-rs would wait forever
+    /// for a lost snapshot.
     pub(super) fn retry_snapshots(&mut self) {
         let lost = self.peers.tick_snapshots(SNAPSHOT_ELECTIONS * self.config.election_ticks);
         probe!(Snapshots, !lost.is_empty(), "a leader gives up a snapshot without progress");
@@ -91,7 +96,7 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// Fills the snapshot messages that were made since the last turn.
+    /// Fills in the placeholder snapshot messages created since the last turn, and queues them for sending.
     pub(super) fn fill_snapshots(
         &mut self,
         view: &View,
@@ -157,7 +162,7 @@ impl<M: Machine> Group<M> {
     }
 }
 
-/// The snapshot that `row` and its machine's `data` make.
+/// Builds a raft snapshot from the apply state `row` and the state machine's payload `data`.
 fn snapshot(row: &GroupRow, data: Vec<u8>) -> Snapshot {
     let metadata = SnapshotMetadata {
         index: row.applied,

@@ -1,37 +1,39 @@
-//! A replica that cannot go on by its log. It *stalls* at an entry that needs a damaged value, since another result
-//! than that of its peers must never come of it. It still votes and appends, and tries again when its store says so.
+//! Handles a replica that cannot make progress from its log. A replica *stalls* at an entry that needs a corrupt value,
+//! because it must never compute a different result than its peers. It still votes and appends, and retries when its
+//! store tells it to.
 //!
-//! If no peer has that value any more, the replica asks its leader for a snapshot. So does a follower whose disk is too
-//! full for entries. The old rows stay until all new ones are staged, so no last copy is lost that way. No snapshot
-//! gets past a lost value, so beside one the replica goes on appending: that key's deletion may need it for a majority.
+//! If no peer has that value any longer, the replica requests a snapshot from its leader. So does a follower whose disk
+//! is too full to append entries. The old rows are kept until all new ones are staged, so this never destroys a last
+//! copy. A shard with a lost value cannot produce a snapshot. In that case the replica keeps appending, because the
+//! deletion of that key may need it for a quorum.
 //!
-//! Invariant: a snapshot that the log does not need is installed only if it covers the whole log. So the replica
-//! forgets no entry that it has acknowledged.
+//! Invariant: a snapshot that the log does not need is installed only if it covers the whole log, so the replica never
+//! loses an entry that it has acknowledged.
 
 use super::{apply_queue::Stall, *};
 use crate::probe::probe;
 
 impl<M: Machine> Group<M> {
-    /// The key whose damaged value keeps this replica from applying its log.
+    /// Returns the key whose corrupt value prevents this replica from applying its log, if any.
     pub(crate) fn stalled_at(&self) -> Option<&Bytes> {
-        // A snapshot that raft has just taken covers that entry.
+        // If raft-rs has just accepted a snapshot, it covers the stalled entry.
         self.unapplied.stalled_at().filter(|_| self.raft.snap().is_none())
     }
 
-    /// The value may be repaired by now.
+    /// Makes the next turn retry the stalled entry, because the corrupt value may have been repaired.
     pub(crate) fn retry_stalled(&mut self) {
         self.unapplied.retry();
     }
 
-    /// Other replicas have applied the entry, and have replaced the value. A follower asks for their state. A leader
-    /// hands over first.
+    /// Resolves a stall with a snapshot, after other replicas have applied the entry and overwritten the value. A
+    /// follower requests the snapshot. A leader transfers leadership first.
     pub(crate) fn catch_up_by_snapshot(&mut self) {
         if self.unapplied.stalled_at().is_none() {
             return;
         }
         self.unapplied.set_needs_snapshot(true);
         if self.leads() {
-            // A transfer would wait for these, and they for the value.
+            // Fail the pending proposals. The transfer would wait for them, and they are blocked by the corrupt value.
             self.proposals.give_up(&mut self.next_ready.outcomes);
             self.hand_over();
         } else {
@@ -39,32 +41,35 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// The shard has a lost value, so its leader can send no snapshot.
+    /// Stops waiting for a snapshot and resumes appending. Called when the shard has a lost value, which prevents its
+    /// leader from sending one.
     pub(crate) fn forgo_snapshot(&mut self) {
         self.unapplied.set_needs_snapshot(false);
     }
 
-    /// Whether an administrator has given up a value of the shard that is not deleted yet.
+    /// Sets whether the shard has a lost value that an administrator has discarded but that is not deleted yet. If so,
+    /// a stalled replica keeps appending despite a backlog.
     pub(crate) fn set_awaits_deletion(&mut self, awaits_deletion: bool) {
         self.unapplied.set_awaits_deletion(awaits_deletion);
     }
 
-    /// No replica has the value, and an administrator has given it up. The leader goes on as if the key were missing.
-    /// All others stall at the same entry, and so get its state in a snapshot.
+    /// Makes a stalled leader apply the entry as if the key did not exist. Called when no replica has the value and an
+    /// administrator has discarded it. All followers stall at the same entry, so they receive the leader's state in a
+    /// snapshot.
     pub(crate) fn discard(&mut self) {
         if self.leads() && self.raft.commit_to_current_term() {
             self.unapplied.retry_without_row();
         }
     }
 
-    /// Carries out [`Self::discard`], before the entry at which the replica has stalled.
+    /// Removes the corrupt row if [`Self::discard`] requested it. Runs just before the stalled entry is retried.
     #[inline]
     pub(super) fn discard_row(&mut self, stall: Option<&Stall>, batch: &mut Batch) -> Result<(), EngineError> {
         let Some(key) = stall.and_then(Stall::key_to_discard) else { return Ok(()) };
         self.machine.as_mut().expect("only a machine applies").discard(key, batch)
     }
 
-    /// Asks the leader for a snapshot, once.
+    /// Sends a single snapshot request to the leader.
     pub(crate) fn ask_for_snapshot(&mut self) {
         if self.raft.has_leader() && !self.has_left {
             self.raft.ask_for_snapshot();
@@ -72,12 +77,12 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// Whether a snapshot of this index can take the place of entries that are here and not applied.
+    /// Returns whether a snapshot at `index` covers the whole log, and so can replace its unapplied entries.
     pub(super) fn is_covered_by(&self, index: u64) -> bool {
         index > self.row.applied && index == self.raft.raft_log.last_index()
     }
 
-    /// Gives raft-rs a snapshot whose rows are in place.
+    /// Passes a snapshot message to raft-rs. The snapshot's rows must already be stored.
     pub(super) fn step_snapshot(&mut self, message: Message) {
         let index = message.get_snapshot().get_metadata().index;
         if self.is_covered_by(index) && self.machine.as_ref().is_some_and(|machine| machine.range().is_some()) {

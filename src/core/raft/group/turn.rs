@@ -1,17 +1,16 @@
-//! The way of a command through the group. [`Group::propose`] queues it. [`Group::ready`] packs the queued commands
-//! into log entries, and applies the entries that are committed. [`Group::advance`] hears that the batch of the
-//! turn is saved.
+//! The path of a command through a group. [`Group::propose`] queues it. [`Group::ready`] packs the queued commands into
+//! log entries, and applies the committed entries. [`Group::advance`] reports that the turn's batch is committed.
 //!
-//! Entries, votes and applied data go into that batch, and the messages that depend on it wait for the commit.
+//! Entries, votes and applied data all go into that batch, and messages that depend on them wait for its commit.
 
 use super::*;
 use crate::probe::probe;
 
 impl<M: Machine> Group<M> {
-    /// Queues a command for the next turn's log entry. A membership change is appended at once. A later turn reports
-    /// the outcome under `token`.
+    /// Queues a command to be appended in the next turn. A membership change is appended immediately. A later turn
+    /// reports the outcome under `token`.
     pub fn propose(&mut self, token: Token, command: &M::Command) -> Result<(), Refused> {
-        // A refused proposal wakes the group too: the router may have come to a follower because the leader is gone.
+        // Wake even if the proposal is rejected: the router may have picked a follower because the leader is down.
         self.wake_for_request();
         if !self.leads() {
             return Err(Refused::NotLeader);
@@ -37,7 +36,7 @@ impl<M: Machine> Group<M> {
     }
 
     fn propose_membership(&mut self, token: Token, change: MemberChange, encoded: Vec<u8>) -> Result<(), Refused> {
-        // With a change pending raft-rs would append an empty entry, which looks like success.
+        // While a change is pending, raft-rs would append an empty entry instead, which looks like success.
         if self.raft.has_pending_conf() {
             probe!(Raft, "a membership change meets another one");
             return Err(Refused::ChangePending);
@@ -60,13 +59,13 @@ impl<M: Machine> Group<M> {
         Ok(())
     }
 
-    /// Whether [`Self::ready`] would have something to do. There is nothing until [`Self::advance`], since a store may
-    /// look at a group twice in a turn.
+    /// Returns whether [`Self::ready`] has work to do. Always false between `ready` and [`Self::advance`], because a
+    /// store may visit a group twice in one turn.
     pub fn has_work(&self) -> bool {
         self.outstanding.is_none() && self.has_input()
     }
 
-    /// Whether this replica leads, and has entries that are not committed.
+    /// Returns whether this replica is the leader and has uncommitted entries.
     pub fn awaits_followers(&self) -> bool {
         let log = &self.raft.raft_log;
         self.leads() && log.committed < log.last_index()
@@ -76,7 +75,8 @@ impl<M: Machine> Group<M> {
         self.reads.is_due(self.readable_index()) || self.has_more_than_reads()
     }
 
-    /// The reads that can be answered from the view, in place of [`Self::ready`]; `None` if that has more to do.
+    /// Takes the reads that can be served, as a fast path that replaces [`Self::ready`]. Returns `None` if the group
+    /// has other work too.
     pub(crate) fn take_reads_alone(&mut self) -> Option<Vec<Token>> {
         let is_alone = self.outstanding.is_none() && !self.has_more_than_reads();
         is_alone.then(|| self.reads.due(self.readable_index()))
@@ -95,12 +95,12 @@ impl<M: Machine> Group<M> {
             || !self.next_ready.facts.is_empty()
     }
 
-    /// Fills `batch`, and gives messages and results. `batch` must be committed and [`Self::advance`] called before the
-    /// next `step`.
+    /// Runs one turn: writes the group's changes to `batch`, and returns messages and results. The caller must commit
+    /// `batch` and call [`Self::advance`] before the next `step`.
     pub fn ready(&mut self, batch: &mut Batch) -> Result<GroupReady<M::Reply, M::Event>, EngineError> {
         assert!(self.outstanding.is_none(), "{}: ready before advance", self.shard);
         let batch_must_sync = batch.must_sync();
-        // The view is as of the last advance, so it shows what was applied then.
+        // The batch's view dates from the last `advance`, so it reflects the applied index before this turn.
         let applied_in_view = self.row.applied;
         self.flush_proposals();
         self.move_fence();
@@ -124,8 +124,8 @@ impl<M: Machine> Group<M> {
             "a confirmed read waits while a snapshot is installed"
         );
         out.reads.extend(self.reads.due(self.readable_index()));
-        // raft-rs lets a leader's messages leave before the commit. But the only voter of a group leads before its own
-        // vote is durable, and after a crash it could lead the same term again. So its first messages wait too.
+        // raft-rs lets a leader send messages before the batch commits. But a sole voter becomes leader before its own
+        // vote is durable, and after a crash it could lead the same term again. Its first messages must therefore wait.
         let is_vote_durable = ready.hs().is_none_or(|hard| hard.term == self.raft.store().vote().0);
         let has_unapplied_conf_change = self.has_unapplied_conf_change();
         let leader_messages = if is_vote_durable && !has_unapplied_conf_change {
@@ -138,7 +138,7 @@ impl<M: Machine> Group<M> {
         self.quiescence.is_announcing = false;
         self.collect_messages(ready.take_persisted_messages(), &mut out.send_after_commit);
         if !ready.snapshot().is_empty() {
-            // A snapshot reaches beyond the commit index, so it covers the entries that were about to be applied.
+            // The snapshot is beyond the commit index, so it covers all entries that were waiting to be applied.
             let covered = self.unapplied.len();
             planted!(ApplyBehindSnapshot, let covered = 0);
             self.unapplied.skip(covered);
@@ -170,13 +170,14 @@ impl<M: Machine> Group<M> {
         if has_applied || has_compacted {
             self.row.write(self.shard, batch);
         }
-        // On disk the commit index must not be behind the applied index. That of a change of members must be durable
-        // before a message reveals it.
+        // The persisted commit index must not fall behind the applied index. The commit index of a membership change
+        // must also be durable before any message reveals it.
         if ready.hs().is_none() && (has_applied || has_compacted || has_unapplied_conf_change) {
             self.raft.store().write_hard(batch);
         }
-        // A recovery takes the whole log for committed, but may stop before a merge. A restart forgets the recovery,
-        // so it must forget that commit index too: the merge would take rows that the order then discards.
+        // A recovery treats the whole log as committed, but may stop applying before a merge. A restart cancels the
+        // recovery, so that commit index must not be persisted. Otherwise the merge would be applied after the restart,
+        // and take rows that the recovery order then discards.
         if self.has_left {
             self.raft.store().write_hard_up_to(self.row.applied, batch);
         }
@@ -187,9 +188,9 @@ impl<M: Machine> Group<M> {
                 GroupRow { applied: log.committed, applied_term: term, ..self.row.clone() }.write(self.shard, batch);
             }
         });
-        // Applied data may be lost with the power: they are applied again from the log, which a majority has on disk. A
-        // membership may not, or the restarted replica would ask for votes of replicas that are gone. Events may not
-        // either, since the store handles each once.
+        // Applied data need no sync: after a power failure they are replayed from the log, which is durable on a
+        // quorum. A membership change must be synced, or the restarted replica would request votes from replicas that
+        // no longer exist. Events must be synced too, because the store handles each of them only once.
         let changes_only_rows = out.events.is_empty() && !changes_members && !has_unapplied_conf_change;
         let must_sync = ready.must_sync();
         planted!(VoteWithoutSync, let must_sync = {
@@ -208,8 +209,8 @@ impl<M: Machine> Group<M> {
         Ok(out)
     }
 
-    /// The commit index of this leader, if it has risen. Only applied entries change the voters, so at the start of a
-    /// turn they are still those by which raft-rs has counted.
+    /// Returns a trace event if the leader's commit index has advanced. Call this at the start of a turn: only applying
+    /// entries changes the voters, so they are still the ones that raft-rs used for the quorum.
     fn new_commit(&mut self) -> Option<Fact> {
         let raft = &self.raft;
         let (index, term) = (raft.raft_log.committed, raft.term);
@@ -220,8 +221,8 @@ impl<M: Machine> Group<M> {
         Some(Fact::Committed { shard: self.shard, replica: self.row.replica, index, term, voters: self.voters() })
     }
 
-    /// Batches queued commands into entries of at most `batch_bytes_max`, or of one command. A command that may copy
-    /// a row ends its entry, so that a turn can stop after it.
+    /// Packs the queued commands into entries of at most `batch_bytes_max` bytes, or of one larger command. A command
+    /// that may copy a row ends its entry, so that a turn can stop applying after it.
     fn flush_proposals(&mut self) {
         let mut queued = std::mem::take(&mut self.proposals.queued).into_iter().peekable();
         while queued.peek().is_some() {
@@ -256,7 +257,7 @@ impl<M: Machine> Group<M> {
     /// Reads the entries that lagging followers need, and lets raft-rs send them.
     fn read_entries(&mut self, view: &View) -> Result<(), EngineError> {
         for wanted in self.raft.mut_store().take_wanted() {
-            // An acknowledgement makes raft-rs ask again.
+            // Skip followers whose window is full. Their next acknowledgement makes raft-rs repeat the request.
             let Some(credit) = self.credit_from(wanted.from) else { continue };
             let (bytes_max, patience) = (self.read_bytes_max.min(credit), self.take_log_patience());
             match patience.run(|| self.raft.mut_store().read(&wanted, bytes_max, view)) {
@@ -269,9 +270,11 @@ impl<M: Machine> Group<M> {
         Ok(())
     }
 
-    /// Before [`Self::advance`]: the entries of this turn are in the journal, and not durable yet. They may be applied
-    /// once others have committed them, since their rows follow them in the journal. A leader counts itself only after
-    /// [`Self::synced`], so it gives term and index of its last entry for that.
+    /// Reports that this turn's entries are written to the WAL but not synced yet. Call this before [`Self::advance`].
+    ///
+    /// The entries may be applied once other replicas have committed them, because their rows follow them in the WAL. A
+    /// leader counts itself towards the quorum only after [`Self::synced`], so it returns the term and index of its
+    /// last entry for that call.
     pub(crate) fn stage(&mut self) -> Option<(u64, u64)> {
         let (last, leads) = (self.log_end(), self.leads());
         let has_staged = self.outstanding.is_some() && self.raft.raft_log.persisted != last.1;
@@ -283,7 +286,8 @@ impl<M: Machine> Group<M> {
         leads.then_some(last)
     }
 
-    /// The entries up to this one of [`Self::stage`] are durable. Whether that commits some.
+    /// Reports that the log is durable up to the position that [`Self::stage`] returned. Returns whether the commit
+    /// index advanced.
     pub(crate) fn synced(&mut self, (term, index): (u64, u64)) -> bool {
         let leads = self.leads() && self.raft.term == term;
         probe!(
@@ -294,7 +298,7 @@ impl<M: Machine> Group<M> {
         leads && self.raft.count_own_log(term, index)
     }
 
-    /// The batch of the last [`Self::ready`] is committed. Gives messages that may leave now.
+    /// Reports that the batch of the last [`Self::ready`] is committed, and returns the messages that may now be sent.
     pub fn advance(&mut self) -> Vec<Outgoing> {
         let Some(ready) = self.outstanding.take() else { return Vec::new() };
         let farewell = self.step_down_if_removed();
@@ -316,9 +320,11 @@ impl<M: Machine> Group<M> {
         messages
     }
 
-    /// Whether this leader's messages reveal a committed membership change that is not durable here yet. They must wait
-    /// for the sync. Example: one of two replicas is removed, hears of it, and is destroyed. If the leader then
-    /// restarted without the change, it would need the vote of the destroyed replica, and never lead again.
+    /// Returns whether this leader's messages would reveal a committed membership change that is not durable locally
+    /// yet. Such messages must wait for the sync.
+    ///
+    /// For example, one of two replicas is removed, learns of it, and is destroyed. If the leader then restarted
+    /// without the change, it would need the destroyed replica's vote and could never be elected again.
     fn has_unapplied_conf_change(&self) -> bool {
         planted!(AnnounceUnsavedChange, return false);
         let raft = &self.raft;

@@ -1,25 +1,28 @@
-//! A *witness* votes and takes entries, but applies none, since that would meet a damaged page and end its node. So its
-//! shard keeps a majority while other replicas are rebuilt. It serves no read and installs no snapshot either.
+//! A *witness* is a replica that votes and appends entries but does not apply them, because applying would hit a
+//! corrupt page and make its node exit. This keeps the shard's quorum alive while other replicas are rebuilt. A witness
+//! neither serves reads nor installs snapshots.
 //!
-//! It learns what is committed like any follower. So raft-rs lets it campaign only while its membership is the
-//! committed one; with an older one it could win beside the true leader.
+//! A witness learns the commit index like any follower. raft-rs therefore lets it campaign only while its membership is
+//! the committed one. With a stale membership it could win an election alongside the real leader.
 
 use super::*;
 
-/// Unapplied entries stay in memory. With more bytes than these a witness tries to apply them after all.
+/// The log size in bytes above which a witness tries to apply after all, because unapplied entries stay in memory.
 const UNAPPLIED_BYTES_MAX: u64 = 256 << 20;
-/// A witness waits so many times longer for an election, since a leader has to apply.
+/// The factor by which a witness slows its election timer. Other replicas should win, because a leader has to apply
+/// entries.
 const PATIENCE: u64 = 4;
 
 impl<M: Machine> Group<M> {
-    /// Makes this replica a witness, for as long as it is open.
+    /// Makes this replica a witness, which votes and appends but does not apply, until it is reopened.
     pub(crate) fn become_witness(&mut self) {
         planted!(WitnessApplies, return);
         self.is_witness = true;
     }
 
-    /// Whether this is a witness that leaves its committed entries unapplied. The source of a recovery has to try.
-    /// So has a leader, once a majority has its log: then another replica can be elected if this node ends.
+    /// Returns whether this replica is a witness that must leave its committed entries unapplied. A witness does try to
+    /// apply if it is the source of a recovery. So does a leader once a quorum has its log, because another replica can
+    /// then be elected if this node exits.
     #[inline]
     pub(super) fn withholds_entries(&self) -> bool {
         planted!(WitnessServesReads if self.reads.len() > 0, return false);
@@ -27,7 +30,8 @@ impl<M: Machine> Group<M> {
         self.is_witness && !must_try() && self.raft.store().bytes() <= UNAPPLIED_BYTES_MAX
     }
 
-    /// Whether a witness leaves this tick out. It counts up to the time after which it votes, and slowly from there.
+    /// Returns whether a witness skips this tick, so that other replicas campaign first. Its election timer runs
+    /// normally until it may grant votes, and slowly after that.
     pub(super) fn lets_others_campaign(&self) -> bool {
         let is_due = || !self.leads() && self.raft.election_elapsed >= self.config.election_ticks;
         self.is_witness && is_due() && !self.ticks.is_multiple_of(PATIENCE)

@@ -1,33 +1,38 @@
-//! Each place where we differ from raft-rs. A method here writes a field of raft-rs, calls one of its internal steps, or
-//! makes a message in its name. It asserts the preconditions that raft-rs's state shows, and says why it is safe.
+//! Every place where we deviate from raft-rs. Each method here writes a raft-rs field, calls one of its internal steps,
+//! or creates a message on its behalf. It asserts the preconditions that are visible in the raft-rs state, and
+//! documents why it is safe.
 //!
-//! Messages also change on their way in and out, which touches no state of raft-rs:
-//! - `group::messages` drops those that raft-rs mishandles, and delays `MsgTimeoutNow`. A witness and a node that stops
-//!   drop that one too. Raft tolerates both;
-//! - `group::flow` removes the entries of an append that leaves, and `group::messages` those of one that arrives at a
-//!   replica which cannot apply. What is left is a valid empty append;
-//! - a heartbeat may say that its group goes quiet, and a quiet group does not tick. That only delays an election;
-//! - an append carries the index that all replicas have in its unused `reject_hint`, for the compaction of the log;
-//! - the ReadIndex of a follower gets a context of its own, so that a repeated one never joins an earlier round;
-//! - `group::fence` raises a read index, and holds it until it is committed. A later index is as linearizable;
-//! - `group::snapshot` fills raft-rs's empty snapshot from a later view, which only covers more of the log.
+//! Some messages are also modified on their way in or out, without touching the raft-rs state:
+//! - `group::messages` drops messages that raft-rs mishandles, and delays `MsgTimeoutNow`. A witness or a node that is
+//!   shutting down drops `MsgTimeoutNow` too. Raft tolerates both loss and delay;
+//! - `group::flow` strips the entries from an outgoing append, and `group::messages` strips them from an incoming
+//!   append if the replica cannot apply. The result is a valid empty append;
+//! - a heartbeat may announce that its group quiesces, and a quiesced group does not tick. This can only delay an
+//!   election;
+//! - an append uses its otherwise unused `reject_hint` to carry the index that all replicas have, for log compaction;
+//! - each ReadIndex request from a follower gets a fresh context, so that a duplicate never joins an earlier round;
+//! - `group::fence` raises a read index, and holds the response until that index is committed. A later index is still
+//!   linearizable;
+//! - `group::snapshot` fills the placeholder snapshot from a later view, which can only cover more of the log.
 //!
-//! `group::turn` handles a `Ready` otherwise than raft-rs's manual says, and gives the reason at each place:
-//! - a leader's messages wait for the commit while its own vote or a change of members is not durable;
+//! `group::turn` handles a `Ready` differently from what the raft-rs documentation prescribes, and explains why at each
+//! place:
+//! - a leader's messages wait for the batch to commit while its own vote or a membership change is not durable;
 //! - a witness leaves committed entries unapplied;
-//! - a batch that only applies entries is not synced, and the sync of one that only appends may run beside later turns.
-//!   Nothing that depends on it leaves before;
-//! - during a recovery the durable commit index stays at the applied one, so that a restart forgets the recovery.
+//! - a batch that only applies entries is not synced, and the sync of a batch that only appends may overlap with later
+//!   turns. Nothing that depends on the sync is sent before it completes;
+//! - during a recovery the persisted commit index stays at the applied index, so that a restart cancels the recovery.
 //!
-//! Some decisions are made beside raft-rs, and the head of each module has their argument:
-//! - `group::direct` confirms most reads by a ReadIndex protocol of its own. The follower that asks counts towards the
-//!   quorum, so a leader of three voters answers without a round;
-//! - `group::rounds` makes a leader step down whose quorum answers too late, which raft-rs takes for a live one;
-//! - `group::apply` keeps a membership change from raft-rs if the state machine rejects it. Each replica rejects the same;
-//! - `group::stall` lets a leader apply an entry without a value that is lost everywhere, on an administrator's order. No
-//!   follower can apply that entry, so all get the result in a snapshot;
-//! - `group::fork` takes a follower out of its group whose committed entries differ from its leader's;
-//! - `group::loss` begins a new group after a lost majority, with a term and an index far beyond the old ones.
+//! Some decisions are made outside of raft-rs. Each module's documentation argues why that is safe:
+//! - `group::direct` confirms most reads with its own ReadIndex protocol. The requesting follower counts towards the
+//!   quorum, so with three voters the leader responds without a heartbeat round;
+//! - `group::rounds` makes a leader step down if its quorum responds too late. raft-rs would consider that quorum live;
+//! - `group::apply` does not pass a membership change to raft-rs if the state machine rejects it. All replicas reject
+//!   the same changes;
+//! - `group::stall` lets a leader, on an administrator's order, apply an entry without a value that every replica has
+//!   lost. No follower can apply that entry, so all of them receive the result in a snapshot;
+//! - `group::fork` takes a follower out of its group if its committed entries differ from the leader's;
+//! - `group::loss` starts a new group after a quorum is lost, with a term and an index far beyond the old ones.
 
 use raft::{
     INVALID_ID, INVALID_INDEX, ProgressState, StateRole,
@@ -37,45 +42,48 @@ use raft::{
 use super::Node;
 use crate::{planted, raft::FIRST_INDEX};
 
-/// More elections than a group has between the snapshots of two volumes.
+/// The number of terms that a replica skips after a possible restore. It exceeds the number of elections that a group
+/// holds between the snapshots of two volumes.
 const TERMS_SKIPPED: u64 = 1024;
 
-/// Timers. The safety of Raft depends on none: no read here trusts a lease.
+/// Timers. Safety does not depend on them, because no read relies on a leader lease.
 impl Node {
-    /// A tick with our own election `timeout`. raft-rs draws one from the thread's generator whenever it resets, which no
-    /// seed could repeat, so ours is set before the tick can look at it.
+    /// Ticks raft-rs with our own election `timeout`. raft-rs draws a timeout from the thread's random generator on
+    /// every reset, which a seed cannot reproduce, so we overwrite it before each tick.
     pub fn tick(&mut self, timeout: usize) {
         self.raw.raft.set_randomized_election_timeout(timeout);
         self.raw.tick();
     }
 
-    /// A leader that has been quiet gives its followers a whole election timeout before it checks the quorum.
+    /// Gives the followers a full election timeout before the next quorum check. Called when a quiesced leader wakes.
     pub fn postpone_quorum_check(&mut self) {
         assert!(self.is_leader());
         self.raw.raft.election_elapsed = 0;
     }
 
-    /// A quiet follower counts `ticks` for which its leader's store was silent, and so campaigns earlier.
+    /// Advances the election timer of a quiesced follower to `ticks`, the time for which its leader's store has been
+    /// silent. The follower then campaigns sooner.
     pub fn count_leader_silence(&mut self, ticks: usize) {
         assert!(!self.is_leader());
         self.raw.raft.election_elapsed = self.election_elapsed.max(ticks);
     }
 }
 
-/// Roles.
+/// Role changes.
 impl Node {
-    /// Becomes a follower without a leader. The term and the vote stay, so this is what a restart would do.
+    /// Becomes a follower without a leader. The term and vote are preserved, so this is equivalent to a restart.
     pub fn step_down(&mut self) {
         let (term, vote) = (self.term, self.vote);
         self.raw.raft.become_follower(term, INVALID_ID);
         assert_eq!((self.term, self.vote), (term, vote), "a replica votes once in a term");
     }
 
-    /// After a step: a replica that has heard no leader since its node started takes a far later term for its first
-    /// campaign. Its voters may be restored from old snapshots, and would otherwise reuse the terms of a newer one.
+    /// Jumps to a much later term for the first campaign of a replica that has not heard from a leader since its node
+    /// started. The voters may have been restored from old volume snapshots, and would otherwise reuse terms that a
+    /// newer snapshot contains. Called after each step.
     ///
-    /// The pre-vote is won, and neither the vote nor a request for one has left. So this is a candidate that has timed
-    /// out many times, and whose requests were all lost.
+    /// The jump is safe: the pre-vote is won, and neither the vote nor any vote request has been sent. The replica thus
+    /// looks like a candidate that timed out many times and whose requests were all lost.
     #[cold]
     pub(super) fn skip_terms(&mut self) {
         let raft = &mut self.raw.raft;
@@ -91,7 +99,8 @@ impl Node {
         }
     }
 
-    /// Before a campaign: as [`Self::skip_terms`] for the only voter, which leads without a step in between.
+    /// Does the work of [`Self::skip_terms`] for a sole voter, before it campaigns. A sole voter becomes leader without
+    /// any step in between.
     pub(super) fn skip_terms_alone(&mut self) {
         if self.must_skip_terms && self.prs().is_singleton() && !self.is_leader() {
             self.must_skip_terms = false;
@@ -100,52 +109,52 @@ impl Node {
         }
     }
 
-    /// A leader that has applied its own removal sends the commit index once more, and steps down. raft-rs would let it
-    /// lead on without a progress of its own, and panic at the next acknowledgement. Gives its last messages.
+    /// Steps down after the leader has applied its own removal, and returns a final broadcast of the commit index.
+    /// raft-rs would keep leading without a progress entry for itself, and panic on the next acknowledgement.
     pub fn step_down_as_removed(&mut self) -> Vec<Message> {
         self.broadcast_commit();
-        // raft-rs would hold the messages of a follower back until the next sync, so they are taken out first.
+        // Take the messages before stepping down: raft-rs holds a follower's messages back until the next sync.
         let farewell = std::mem::take(&mut self.raw.raft.msgs);
         self.step_down();
         farewell
     }
 
-    /// Whether nothing has happened since its group was made: no vote, no entry and no later term.
+    /// Returns whether the replica is still in its group's initial state, with no vote, no entry and no later term.
     pub fn is_untouched(&self) -> bool {
         let has_no_vote = self.term == FIRST_INDEX && self.vote == INVALID_ID && self.state == StateRole::Follower;
         has_no_vote && self.raft_log.last_index() == FIRST_INDEX
     }
 
-    /// Leads a new group in its first term, without an election.
+    /// Becomes the leader of a new group in its first term, without an election.
     ///
-    /// The caller must be the only one in the cluster that may do so, and only once: the store that has proposed the
-    /// split, in the incarnation that proposed it. No other replica can win this term, because a candidate asks for
-    /// votes in a later one. So the term has one leader (Raft, section 5.2), and nothing is committed before it.
+    /// Only one caller in the cluster may do this, and only once: the store that proposed the split, in the incarnation
+    /// that proposed it. No other replica can win this term, because candidates request votes for a later one. The term
+    /// thus has a single leader (Raft, section 5.2), and nothing is committed before it.
     pub fn lead_first_term(&mut self) {
         assert!(self.is_untouched());
         let raft = &mut self.raw.raft;
-        // raft-rs lets no follower become the leader.
+        // raft-rs does not allow a follower to become leader directly.
         raft.state = StateRole::Candidate;
         raft.become_leader();
         raft.bcast_append();
     }
 
-    /// Takes proposals again, if the leadership was on its way to `id`. raft-rs does the same after an election timeout.
-    /// A successor that has got the order still wins or loses an ordinary election.
+    /// Aborts a leadership transfer to `id`, so that the leader accepts proposals again. raft-rs does the same after an
+    /// election timeout. If the target already received `MsgTimeoutNow`, it wins or loses an ordinary election.
     pub fn abort_transfer_to(&mut self, id: u64) {
         if self.lead_transferee == Some(id) {
             self.raw.raft.abort_leader_transfer();
         }
     }
 
-    /// The replica to which it transfers the leadership, once that has the whole log.
+    /// Returns the target of the current leadership transfer, once its log has caught up.
     pub fn ready_transferee(&self) -> Option<u64> {
         let has_all = |to: &u64| self.prs().get(*to).is_some_and(|to| to.matched == self.raft_log.last_index());
         self.lead_transferee.filter(has_all)
     }
 
-    /// Sends the commit index and the order to campaign again. raft-rs has sent the same order under the same condition,
-    /// so this is a duplicate, as the network may make it.
+    /// Resends the commit index and `MsgTimeoutNow` to the transfer target. raft-rs has already sent that message under
+    /// the same condition, so this is no different from a duplicate made by the network.
     pub fn repeat_timeout_now(&mut self, to: u64) {
         assert_eq!(self.ready_transferee(), Some(to));
         self.raw.raft.send_append(to);
@@ -153,16 +162,17 @@ impl Node {
     }
 }
 
-/// Replication. `next_idx` and the state of a progress only decide what is sent. The commit index follows from `matched`,
-/// which nothing here changes.
+/// Replication. A follower's `next_idx` and progress state only determine what is sent. The commit index depends on
+/// `matched`, which these methods never change.
 impl Node {
-    /// Sends the commit index now, instead of with the next entry. A leader may send an append at any time.
+    /// Broadcasts the commit index immediately instead of with the next entry. A leader may send an append at any time.
     pub fn broadcast_commit(&mut self) {
         assert!(self.is_leader());
         self.raw.raft.bcast_append();
     }
 
-    /// The append to `to` that follows the entry `index` does not leave, so raft-rs is to send its entries again.
+    /// Rewinds the progress of follower `to` after its append following `index` was withheld, so that raft-rs resends
+    /// those entries.
     pub fn take_back_append(&mut self, to: u64, index: u64) {
         let progress = self.raw.raft.mut_prs().get_mut(to).expect("only a member gets appends");
         assert!(progress.state == ProgressState::Replicate && progress.matched < index && index < progress.next_idx);
@@ -170,27 +180,27 @@ impl Node {
         progress.ins.reset();
     }
 
-    /// Whether `id` is probed at `index`, which it has acknowledged.
+    /// Returns whether follower `id` is in the probe state at `index`, and has already acknowledged that index.
     pub fn is_probed_at_match(&self, id: u64, index: u64) -> bool {
         self.prs().get(id).is_some_and(|progress| {
             progress.state == ProgressState::Probe && progress.matched == index && progress.next_idx == index + 1
         })
     }
 
-    /// Streams entries to a follower that has accepted an empty probe. raft-rs ends a probe only at a new entry, but its
-    /// purpose is met: the logs are known to match at `index`.
+    /// Switches a follower that accepted an empty probe to the replicate state. raft-rs leaves the probe state only
+    /// when a new entry is acknowledged, but the probe has served its purpose: the logs match at `index`.
     pub fn end_probe(&mut self, id: u64, index: u64) {
         assert!(self.is_leader() && self.is_probed_at_match(id, index));
         self.raw.raft.mut_prs().get_mut(id).expect("it was just checked").become_replicate();
         self.raw.raft.send_append(id);
     }
 
-    /// Sends an empty append behind the last entry that went to `to`, who rejects it if one before it was lost. It has a
-    /// true index and term of this log, as raft-rs's own empty appends do.
+    /// Sends an empty append after the last entry sent to `to`. The follower rejects it if an earlier append was lost.
+    /// The message carries a real index and term of this log, like the empty appends of raft-rs.
     pub fn send_empty_append(&mut self, to: u64) {
         assert!(self.is_leader());
         let index = self.prs().get(to).expect("only a member gets appends").next_idx - 1;
-        // The entry may be compacted.
+        // The entry may have been compacted, in which case its term is unknown.
         if let Ok(log_term @ 1..) = self.raft_log.term(index) {
             let append = self.message(MessageType::MsgAppend, to);
             let commit = self.raft_log.committed;
@@ -198,9 +208,9 @@ impl Node {
         }
     }
 
-    /// Takes an append that begins below the commit index. raft-rs acknowledges all committed entries then, unseen. Until
-    /// one of them is of this leader's term, ours acknowledges only those that the append has shown, so that the leader
-    /// sends the others and `group::fork` can compare them. A lower acknowledgement promises less.
+    /// Handles an append that starts below the commit index. raft-rs would acknowledge all committed entries without
+    /// comparing them. Until an entry of this leader's term is committed, we acknowledge only the entries in the
+    /// append, so that the leader sends the rest and `group::fork` can compare them. Acknowledging less is always safe.
     pub fn step_append_below_commit(&mut self, append: Message) {
         assert!(append.index < self.raft_log.committed);
         let shown = append.index + append.entries.len() as u64;
@@ -214,13 +224,13 @@ impl Node {
         }
     }
 
-    /// Drops the messages of this type that have not left yet, as the network may.
+    /// Drops all unsent messages of type `kind`. This is safe because the network may drop them too.
     pub fn drop_messages(&mut self, kind: MessageType) {
         self.raw.raft.msgs.retain(|message| message.get_msg_type() != kind);
     }
 
-    /// Answers a heartbeat that was never sent, so that a quiet leader wakes. The answer has no context, so it confirms
-    /// no read. It says only that this follower has the leader's term, which is true.
+    /// Wakes a quiesced leader by sending it an unsolicited heartbeat response. The response has no context, so it
+    /// confirms no read. It only states that this follower is in the leader's term, which is true.
     pub fn wake_leader(&mut self) {
         assert!(self.has_leader());
         let answer = self.message(MessageType::MsgHeartbeatResponse, self.leader_id);
@@ -234,12 +244,12 @@ impl Node {
 
 /// Snapshots.
 impl Node {
-    /// Asks the leader for a snapshot, once. raft-rs's `request_snapshot` has a lasting state, in which a follower answers
-    /// no heartbeat and is missing from the quorum of each read.
+    /// Requests a snapshot from the leader with a single message. `request_snapshot` of raft-rs would enter a
+    /// persistent state in which the follower ignores heartbeats, and so drops out of every read quorum.
     ///
-    /// Ours names the last index instead of the committed one, since a leader ignores a rejection below `matched`. It
-    /// needs no entry of the present term, since [`Self::step_covering_snapshot`] checks the snapshot when it arrives.
-    /// A rejection promises nothing, and changes only what the leader sends.
+    /// Our request specifies the last index instead of the commit index, because a leader ignores a rejection below
+    /// `matched`. It needs no entry of the current term, because [`Self::step_covering_snapshot`] checks the snapshot
+    /// on arrival. The request is a rejection, which promises nothing and only changes what the leader sends.
     pub fn ask_for_snapshot(&mut self) {
         assert!(self.has_leader());
         let (answer, last) = (self.message(MessageType::MsgAppendResponse, self.leader_id), self.raft_log.last_index());
@@ -247,8 +257,9 @@ impl Node {
         self.raw.raft.msgs.push(request);
     }
 
-    /// Installs a snapshot of an entry that the log has, for which raft-rs would only raise the commit index. The
-    /// snapshot replaces the whole log, so it must cover it. Otherwise the replica would forget acknowledged entries.
+    /// Installs a snapshot whose last entry is already in the log, where raft-rs would only advance the commit index.
+    /// The snapshot replaces the whole log, so it must cover all of it. Otherwise the replica would lose entries that
+    /// it has acknowledged.
     pub fn step_covering_snapshot(&mut self, message: Message) {
         let index = message.get_snapshot().get_metadata().index;
         assert_eq!(index, self.raft_log.last_index());
@@ -258,22 +269,25 @@ impl Node {
     }
 }
 
-/// The commit index. Mistakes here lose data.
+/// Changes to the commit index. A mistake here loses data.
 impl Node {
-    /// Lets a replica apply entries that are in its journal and not synced yet. raft-rs applies none beyond `persisted`.
+    /// Lets the replica apply entries that are written to the WAL but not synced yet. raft-rs applies nothing beyond
+    /// `persisted`.
     ///
-    /// An entry is still applied only when it is committed, and its rows follow it in the same journal, so no crash
-    /// leaves the rows without the entry. raft-rs counts a leader for the entries of its term only when it raises
-    /// `persisted` itself, so the leader does not count for them before [`Self::count_own_log`]. A new leader does count
-    /// for its older entries, but those commit only with one of its term. A follower's answer waits for the sync anyway.
+    /// An entry is still applied only once it is committed, and its rows follow it in the same WAL, so a crash cannot
+    /// leave the rows without the entry. raft-rs counts the leader towards the quorum for entries of its term only when
+    /// it advances `persisted` itself, so the leader does not count until [`Self::count_own_log`]. A new leader does
+    /// count for its older entries, but those commit only together with an entry of its term. A follower's
+    /// acknowledgement waits for the sync in any case.
     pub fn allow_applying_unsynced(&mut self) {
         let log = &mut self.raw.raft.raft_log;
         assert!(log.persisted < log.last_index());
         log.persisted = log.last_index();
     }
 
-    /// The log of this leader is durable up to `index`, as raft-rs's `on_persist_entries` would note it. The entries must
-    /// have been written in the present `term`, so that no other leader has replaced them. Whether that commits some.
+    /// Records that the leader's log is durable up to `index`, as `on_persist_entries` of raft-rs would. Returns
+    /// whether the commit index advanced. The entries must have been written in the current `term`, so that no other
+    /// leader can have replaced them.
     pub fn count_own_log(&mut self, term: u64, index: u64) -> bool {
         assert!(self.is_leader() && self.term == term && index <= self.raft_log.last_index());
         let (id, raft) = (self.id, &mut self.raw.raft);
@@ -285,17 +299,18 @@ impl Node {
         commits
     }
 
-    /// Takes a read index of the leader `from` as the commit index, as raft-rs does for `MsgReadIndexResp`. It counts only
-    /// if this log has that entry from the present term, since then both logs match up to it.
+    /// Advances the commit index to a read index from the leader `from`, as raft-rs does for `MsgReadIndexResp`. This
+    /// takes effect only if the local entry at `index` has the current term, which proves that both logs match up to
+    /// it.
     pub fn commit_by_read_index(&mut self, from: u64, index: u64) {
         assert_eq!(from, self.leader_id);
         let term = self.term;
         self.raw.raft.raft_log.maybe_commit(index, term);
     }
 
-    /// Takes the whole log for committed. **This is not safe in Raft**: it may commit an entry that another replica has
-    /// replaced. It is only for the recovery that an administrator orders after a majority is lost for good, since only
-    /// the lost voters knew how much was committed. The replica goes on in a new group.
+    /// Marks the whole log as committed. **This is not safe in Raft**: it may commit an entry that another replica has
+    /// overwritten. Use it only for a recovery that an administrator orders after a quorum is permanently lost, when
+    /// only the lost voters knew the commit index. The replica then continues in a new group.
     pub fn force_commit_all(&mut self) {
         assert!(!self.is_leader());
         let last = self.raft_log.last_index();

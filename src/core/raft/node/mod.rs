@@ -1,7 +1,8 @@
-//! The only owner of raft-rs's state. Other modules read that state through `Deref`, and change it only by the methods of
-//! [`Node`].
+//! The sole owner of the raft-rs state. Other modules read that state through `Deref`, and modify it only through the
+//! methods of [`Node`].
 //!
-//! The methods in this file pass on raft-rs's own interface. [`deviations`] has each change that goes beyond it.
+//! The methods in this file forward to the public interface of raft-rs. [`deviations`] contains every change that goes
+//! beyond that interface.
 
 mod deviations;
 
@@ -18,20 +19,22 @@ use crate::{
     threshold::{Threshold, threshold},
 };
 
-/// Bytes of committed entries that one turn applies, about.
+/// The approximate maximum bytes of committed entries that one turn applies.
 pub(super) const APPLY_BYTES_MAX: Threshold<u64> = threshold!("apply-bytes", 8 << 20);
-/// A leader refuses proposals while this many times `compact_bytes` are uncommitted.
+/// A leader rejects proposals while its uncommitted entries exceed this multiple of `compact_bytes` (or of
+/// `max_entry_bytes`, if that is larger).
 const UNCOMMITTED: u64 = 4;
 
-/// One replica in raft-rs.
+/// A wrapper around the raft-rs `RawNode` of one replica.
 pub(super) struct Node {
     raw: RawNode<Log>,
-    /// Whether its next campaign [skips terms](Self::skip_terms).
+    /// Whether the next campaign must [skip terms](Self::skip_terms), because the data directory may be a restored
+    /// copy.
     must_skip_terms: bool,
 }
 
-/// There is no `DerefMut`, so the compiler keeps the list of deviations complete. The [`Log`] is ours, and asserts its
-/// own rules.
+/// Read-only access to the raft-rs state. `DerefMut` is deliberately missing, so the compiler keeps the list of
+/// deviations complete. The [`Log`] is our own type, and asserts its own invariants.
 impl Deref for Node {
     type Target = Raft<Log>;
 
@@ -67,19 +70,20 @@ impl Node {
         self.state == StateRole::Leader
     }
 
-    /// Whether it is a follower that knows its leader.
+    /// Returns whether this replica is a follower that knows its leader.
     #[inline]
     pub fn has_leader(&self) -> bool {
         self.state == StateRole::Follower && self.leader_id != raft::INVALID_ID
     }
 
-    /// The storage, which raft-rs only reads.
+    /// Returns the log for writing. raft-rs itself only reads it.
     #[inline]
     pub fn mut_store(&mut self) -> &mut Log {
         self.raw.mut_store()
     }
 
-    /// raft-rs returns an error for the messages that it ignores, such as the responses of removed replicas.
+    /// Passes a message to raft-rs. Errors are dropped: raft-rs returns them for messages that it ignores, such as
+    /// responses from removed replicas.
     #[inline]
     pub fn step(&mut self, message: Message) {
         let _ = self.raw.step(message);
@@ -88,9 +92,10 @@ impl Node {
         }
     }
 
-    /// raft-rs refuses while a membership change is unapplied, and the next election timeout tries again.
+    /// Starts an election if this replica is a voter. raft-rs refuses while a membership change is unapplied, in which
+    /// case the next election timeout retries.
     pub fn campaign(&mut self) {
-        // raft-rs checks this only when its own timer starts an election.
+        // raft-rs checks `promotable` only when its own timer starts an election.
         if self.promotable() {
             self.skip_terms_alone();
             let _ = self.raw.campaign();
@@ -121,7 +126,7 @@ impl Node {
         self.raw.transfer_leader(to);
     }
 
-    /// A leader sends heartbeats now.
+    /// Broadcasts a heartbeat immediately, if this replica is the leader.
     pub fn ping(&mut self) {
         self.raw.ping();
     }
@@ -148,7 +153,7 @@ impl Node {
         self.raw.ready()
     }
 
-    /// The batch of `ready` is committed, and the entries up to `applied` are applied.
+    /// Tells raft-rs that the batch of `ready` is committed, and that the entries up to `applied` are applied.
     #[inline]
     pub fn advance(&mut self, ready: Ready, applied: u64) -> LightReady {
         let light = self.raw.advance_append(ready);
