@@ -1,4 +1,5 @@
-//! The part of admission that outlasts a run: the last versions of other folders, and the refusal of this one.
+//! The fencing state that survives a restart: the last known version of each peer's data directory, and the reason why
+//! this node is fenced, if it is.
 
 use std::collections::BTreeMap;
 
@@ -9,29 +10,31 @@ use crate::{
     types::{FolderVersion, Incarnation, NodeToken},
 };
 
-/// Folders that are remembered. Further ones are not admitted, since forgetting a folder would let its old copies in.
+/// The maximum number of remembered data directories. Further ones are not admitted, because evicting one would let its
+/// stale copies in.
 const FOLDERS_MAX: usize = 65_536;
 
-/// The reason why this node's folder must not take part.
+/// The reason why this node's data directory is fenced off from the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// It lacks batches of this incarnation.
+    /// The data directory is a stale copy that lacks batches written by this incarnation.
     OldCopy(Incarnation),
-    /// Its store was removed or given up, which this incarnation was told.
+    /// The store was removed or given up. The field is the incarnation that learned of it.
     GivenUp(Incarnation),
 }
 
 impl Refusal {
-    /// The refusal that an earlier run has saved. `last_run` is the folder's last incarnation.
+    /// Returns the fencing reason that an earlier run persisted, if any. `last_run` is the data directory's last
+    /// incarnation.
     pub fn saved_in(versions: &SavedVersions, last_run: Incarnation) -> Option<Refusal> {
         Some(match versions.refusal? {
             SavedRefusal::OldCopy(incarnation) => Refusal::OldCopy(incarnation),
-            // A refused folder begins no further incarnation, so its last one was told.
+            // A fenced data directory starts no further incarnation, so its last one is the one that was notified.
             SavedRefusal::GivenUp(told) => Refusal::GivenUp(told.unwrap_or(last_run)),
         })
     }
 
-    /// The lowest value of `disown-incarnation` that overrules it.
+    /// Returns the lowest value of `disown-incarnation` that overrides this fencing reason.
     pub fn overruled_from(self) -> u64 {
         let (Refusal::OldCopy(incarnation) | Refusal::GivenUp(incarnation)) = self;
         incarnation.number().into()
@@ -45,9 +48,10 @@ impl Refusal {
     }
 }
 
+/// The fencing state that is persisted across restarts.
 #[derive(Default)]
 pub(super) struct Memory {
-    /// The last version in which each other node's folder has taken part.
+    /// The last version at which each peer's data directory took part in the cluster.
     last: BTreeMap<NodeToken, FolderVersion>,
     pub refusal: Option<Refusal>,
 }
@@ -61,16 +65,19 @@ impl Memory {
         self.last.get(&node).copied()
     }
 
-    /// Whether the caller's folder has all that is remembered of it, given that it holds the version `proven`.
+    /// Returns whether the caller's data directory contains everything that this node remembers of it. `proven` is the
+    /// version that the caller has proved it holds.
     pub fn trusts(&self, caller: &Caller, proven: Option<FolderVersion>) -> bool {
         match self.version(caller.node) {
             None => self.last.len() < FOLDERS_MAX,
-            // A late message of the last incarnation may have told of more batches since the challenge.
+            // The proof must match exactly: a late message from the previous incarnation may have advanced the
+            // remembered version since the challenge.
             Some(last) => last.incarnation == caller.incarnation || proven == Some(last),
         }
     }
 
-    /// Notes the caller's batches. False unless it is the remembered incarnation.
+    /// Records the caller's count of durable batches. Returns false, and records nothing, unless the caller is the
+    /// remembered incarnation.
     #[inline]
     pub fn advance(&mut self, caller: &Caller) -> bool {
         let last = self.last.get_mut(&caller.node).filter(|last| last.incarnation == caller.incarnation);
@@ -79,9 +86,9 @@ impl Memory {
         true
     }
 
-    /// The caller takes part, and is [trusted](Self::trusts).
+    /// Records the caller's current version. The caller must be admitted and [trusted](Self::trusts).
     pub fn remember(&mut self, caller: &Caller) {
-        // Nodes without a store could be any number.
+        // Do not add callers without a store, because their number is unbounded.
         let is_kept = !caller.store.is_none() || self.last.contains_key(&caller.node);
         if !self.advance(caller) && is_kept {
             let version = FolderVersion { incarnation: caller.incarnation, batch: caller.durable };

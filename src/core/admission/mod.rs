@@ -1,18 +1,24 @@
-//! Decides whose messages a node takes, and when the node must exit because of its own data folder. A folder that was
-//! restored from a copy lacks votes and writes that its node has acknowledged, so it must neither vote nor serve.
+//! Fencing: decides which peers' messages a node accepts, and when the node must exit because of its own data
+//! directory. A data directory that was restored from a copy lacks votes and writes that its node has acknowledged, so
+//! it must neither vote nor serve requests.
 //!
-//! Each envelope has its sender's incarnation and number of durable batches, which are a *version* of that folder. A
-//! *challenge* names the last version that a node remembers of another. The other node sends it back as *proof* if its
-//! folder [`holds`] it. Otherwise the challenge is an *objection*, and so is "given up", which a store gets that is gone.
+//! Each envelope carries the sender's incarnation and its number of durable batches, which together form a *version* of
+//! its data directory. In the handshake, a node sends a *challenge* with the last version that it remembers of the
+//! peer. The peer echoes that version as *proof* if its data directory [`holds`] it. Otherwise the challenge is an
+//! *objection* to the peer. The response "given up", which is sent to a store that was removed or given up, is an
+//! objection too.
 //!
-//! Ignoring a node keeps data safe, and needs nobody's word. An exit needs a witness who has passed the same test:
-//! 1. Two incarnations talk only when neither objects. A node answers every challenge, also of a store that is gone.
-//! 2. Only admitted, ordinary messages move the memory. A copy that has only greeted gets no original refused.
-//! 3. A node exits only on the objection of a witness that it knows and trusts. After any other objection the two nodes
-//!    ignore each other, and save nothing.
+//! Ignoring a peer is always safe, and needs no evidence. Exiting requires an objection from a peer that has passed the
+//! same check:
+//! 1. Two incarnations communicate only if neither objects to the other. A node responds to every challenge, even from
+//!    a store that is gone.
+//! 2. Only ordinary messages from admitted peers advance the remembered versions. A copy that has only sent handshakes
+//!    therefore cannot get the original fenced.
+//! 3. A node exits only on an objection from a peer that it knows and trusts. After any other objection, the two nodes
+//!    ignore each other and persist nothing.
 //!
-//! `tests/core/admission` searches for violations. `raft::group::fork` catches copies against which no node knows
-//! anything, and docs/reference/guarantees.md has the limits that remain.
+//! `tests/core/admission` searches for violations. `raft::group::fork` catches copies that no peer has evidence
+//! against, and docs/reference/guarantees.md lists the remaining limits.
 
 mod memory;
 mod versions;
@@ -32,91 +38,96 @@ use crate::{
     wire::{Body, Response},
 };
 
-/// The shortest interval between two greetings of one incarnation.
+/// The minimum interval between two handshake attempts with the same peer incarnation.
 const GREET_EVERY: Duration = Duration::from_millis(100);
-/// The same after its objection. It exceeds a round trip, so that two nodes do not keep each other greeting.
+/// The minimum interval between handshake attempts with a peer that has objected. It exceeds a round trip, so that two
+/// nodes do not trigger each other's handshakes forever.
 const GREET_OBJECTOR_EVERY: Duration = Duration::from_secs(1);
-/// A node that calls for this time without being admitted is reported.
+/// The time for which a peer must keep sending without being admitted before it is reported as ignored.
 const REPORT_AFTER: Duration = Duration::from_secs(3);
-/// A node that has sent nothing for this time was away, and could answer nothing.
+/// The silence after which a peer's wait for admission starts over. The peer was down, and could not complete the
+/// handshake.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
-/// A node that is not admitted is no longer reported this long after its last call.
+/// The time after its last message for which an ignored peer is still reported.
 const REPORT_FOR: Duration = Duration::from_secs(15);
-/// Incarnations whose greetings are kept. One that is forgotten is greeted again.
+/// The maximum number of peer incarnations whose handshake state is kept. An evicted peer repeats the handshake.
 const CONTACTS_MAX: usize = 4096;
 
-/// This node's data folder.
+/// The identity and version history of this node's data directory.
 #[derive(Clone, Debug)]
 pub struct OwnFolder {
-    /// Its token.
+    /// The token that identifies the data directory.
     pub node: NodeToken,
-    /// Its versions, that of this run last.
+    /// The data directory's versions, oldest first. The last one belongs to the current run.
     pub versions: Vec<FolderVersion>,
-    /// `disown-incarnation`.
+    /// The value of the setting `disown-incarnation`. Objections about incarnations up to this number are overridden.
     pub disowned: u64,
 }
 
-/// The sender of a message, by its envelope.
+/// The sender of a message, as described by its envelope.
 #[derive(Clone, Copy, Debug)]
 pub struct Caller {
-    /// Its data folder.
+    /// The token of the sender's data directory.
     pub node: NodeToken,
-    /// Its store; none before it has registered.
+    /// The sender's store id, which is `NONE` until it has registered.
     pub store: StoreId,
-    /// Its incarnation.
+    /// The sender's incarnation.
     pub incarnation: Incarnation,
-    /// The durable batches of its folder.
+    /// The number of durable batches in the sender's data directory.
     pub durable: u64,
 }
 
-/// The caller and the cluster, as this node's address book has them.
+/// What this node's address book knows about the sender of a message.
 #[derive(Clone, Copy, Debug)]
 pub struct Standing {
     /// Whether the caller's store was removed or given up.
     pub is_gone: bool,
-    /// Whether Prophet or a replica of this node has named the caller. Its own introduction does not count.
+    /// Whether this node learned of the caller from Prophet or from one of its own replicas. The caller's
+    /// self-introduction does not count.
     pub is_known: bool,
 }
 
-/// What becomes of a message.
+/// What to do with an incoming message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Passage {
-    /// It goes to the store, to Prophet or to a waiting call.
+    /// Deliver the message to the store, to Prophet or to a pending call.
     Deliver,
-    /// It waits, and is judged again when its sender is admitted.
+    /// Hold the message, and check it again once its sender is admitted.
     Hold,
-    /// It goes no further.
+    /// Drop the message.
     #[default]
     Drop,
-    /// This node saves its memory, which has the refusal, and exits.
+    /// Persist the fencing state, including this reason, and exit the node.
     Exit(Refusal),
 }
 
-/// The result of [`Admission::step`].
+/// The fencing decision for one message, as returned by [`Admission::step`].
 #[derive(Debug, Default)]
 pub struct Judgement {
-    /// What becomes of the message.
+    /// What to do with the message.
     pub passage: Passage,
-    /// Whether the sender's ordinary messages pass now.
+    /// Whether the sender's ordinary messages are now accepted.
     pub is_admitted: bool,
-    /// To be sent back over the connection of the message.
+    /// Handshake messages to send back over the connection on which the message arrived.
     pub replies: Vec<Body>,
-    /// Set once, when the sender begins to be among [`Admission::ignored`].
+    /// The reason for ignoring the sender. Set only once, when the sender first appears in [`Admission::ignored`] for
+    /// that reason.
     pub report: Option<Ignored>,
 }
 
-/// The reason why a node that keeps calling is ignored.
+/// The reason why this node ignores a peer that keeps sending messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ignored {
-    /// It objects to this node's folder, and is no witness whom this node obeys.
+    /// The peer objects to this node's data directory, but is not trusted enough to make this node exit.
     Objects,
-    /// Its store is gone.
+    /// The peer's store was removed or given up.
     IsGone,
-    /// It does not prove that its folder has all that this node remembers, or does not say what it remembers itself.
+    /// The handshake is incomplete: the peer has not proved that its data directory is current, or has not sent its own
+    /// challenge.
     Unproven,
 }
 
-/// What another incarnation says of this node's folder.
+/// A peer incarnation's verdict on this node's data directory.
 #[derive(Clone, Copy, Default, PartialEq)]
 enum Opinion {
     #[default]
@@ -126,7 +137,8 @@ enum Opinion {
 }
 
 impl Opinion {
-    /// An objection stays, since an acceptance may be a late message.
+    /// Records an acceptance, unless the peer has objected. An objection is final, because the acceptance may be a
+    /// delayed message.
     fn accept(&mut self) {
         if *self == Opinion::Unknown {
             *self = Opinion::Accepts;
@@ -134,16 +146,17 @@ impl Opinion {
     }
 }
 
-/// The greetings with one incarnation of another node.
+/// The handshake state with one incarnation of a peer.
 #[derive(Default)]
 struct Contact {
     store: StoreId,
     opinion: Opinion,
-    /// The version that it has last proven to hold.
+    /// The last version that the peer has proved it holds.
     proven: Option<FolderVersion>,
-    /// The first of its messages since it was last admitted or silent; `None` while it is admitted.
+    /// When the peer started waiting for admission, which restarts after a long silence. `None` while the peer is
+    /// admitted.
     waits_since: Option<Instant>,
-    /// The last of its messages that took a [`Admission::step`].
+    /// The arrival time of the peer's last message that went through [`Admission::step`].
     heard_at: Instant,
     greeted_at: Option<Instant>,
     reported: Option<Ignored>,
@@ -170,13 +183,13 @@ impl Contact {
     fn object(&mut self, refusal: Refusal) {
         if !self.objects() {
             self.opinion = Opinion::Objects(refusal);
-            // The witness is challenged at once.
+            // Reset the rate limit, so that the objecting peer is challenged immediately.
             self.greeted_at = None;
         }
     }
 }
 
-/// The judge of other nodes' messages, for one run of a node.
+/// Decides which peers' messages to accept during one run of a node, and whether the node itself is fenced.
 pub struct Admission {
     own: OwnFolder,
     incarnation: Incarnation,
@@ -185,13 +198,15 @@ pub struct Admission {
 }
 
 impl Admission {
-    /// Begins with the memory that the last run has `saved`, and with its `refusal` unless that is overruled.
+    /// Starts from the state that the previous run `saved`. `refusal` is that run's fencing reason, or `None` if there
+    /// was none or it is overridden.
     pub fn new(own: OwnFolder, saved: &SavedVersions, refusal: Option<Refusal>) -> Admission {
         let incarnation = own.versions.last().expect("each run has a version").incarnation;
         Admission { own, incarnation, memory: Memory::new(saved, refusal), contacts: BTreeMap::new() }
     }
 
-    /// The fast path, for an ordinary message of an admitted store that is not gone. Any other needs [`Self::step`].
+    /// Returns whether a message can take the fast path: an ordinary message from an admitted store that is not gone.
+    /// All other messages must go through [`Self::step`].
     #[inline]
     pub fn passes(&mut self, caller: &Caller, body: &Body) -> bool {
         let contact = self.contacts.get(&(caller.node, caller.incarnation));
@@ -201,7 +216,7 @@ impl Admission {
             && (self.is_self(caller) || self.memory.advance(caller))
     }
 
-    /// Judges a message.
+    /// Decides what to do with a message, and advances the handshake with its sender.
     pub fn step(&mut self, now: Instant, caller: &Caller, standing: &Standing, body: &Body) -> Judgement {
         if self.memory.refusal.is_some() {
             return Judgement::default();
@@ -226,7 +241,8 @@ impl Admission {
             Some(greeting) => self.take_greeting(caller, standing, greeting, contact),
             None => Judgement::default(),
         };
-        // A folder in its first run is no copy. A caller without a store may be a tool, which answers no greeting.
+        // Skip the peer's challenge if it is not needed. A data directory in its first run cannot be a copy, and a
+        // caller without a store may be a tool that does not take part in handshakes.
         if self.own.versions.len() == 1 || caller.store.is_none() || self.is_self(caller) {
             contact.opinion.accept();
         }
@@ -277,7 +293,8 @@ impl Admission {
             Greeting::Challenge { version, is_awaited } => {
                 contact.opinion.accept();
                 judgement.replies.extend(version.map(proof));
-                // The answer to a call cannot wait for its sender's admission, or two nodes would wait for each other.
+                // Deliver the response to a pending call without waiting for its sender's admission. Otherwise two
+                // nodes could wait for each other forever.
                 if is_awaited {
                     judgement.passage = Passage::Deliver;
                 }
@@ -292,7 +309,8 @@ impl Admission {
         judgement
     }
 
-    /// Asks for all that keeps the caller from being admitted. Its further messages repeat a greeting that is lost.
+    /// Sends the handshake messages that are still needed to admit the caller. If one is lost, the caller's later
+    /// messages trigger a retry.
     fn greet(&self, caller: &Caller, standing: &Standing, contact: &mut Contact, judgement: &mut Judgement) {
         let interval = if contact.objects() { GREET_OBJECTOR_EVERY } else { GREET_EVERY };
         if contact.greeted_at.is_some_and(|at| contact.heard_at.since(at) < interval) {
@@ -327,12 +345,13 @@ impl Admission {
         (caller.node, caller.incarnation) == (self.own.node, self.incarnation)
     }
 
-    /// Whether this node has no objection to the caller.
+    /// Returns whether this node has no objection to the caller.
     fn trusts(&self, caller: &Caller, standing: &Standing, contact: &Contact) -> bool {
         self.is_self(caller) || !standing.is_gone && self.memory.trusts(caller, contact.proven)
     }
 
-    /// Whether this node's folder lacks the version `heard`, and no administrator vouches for it.
+    /// Returns whether this node's data directory lacks the version `heard`, unless an administrator has overridden
+    /// that with `disown-incarnation`.
     fn lacks(&self, heard: FolderVersion) -> bool {
         if holds(&self.own.versions, heard) {
             return false;
@@ -344,36 +363,37 @@ impl Admission {
         !is_disowned
     }
 
-    /// The stores that have called lately, and for a while in vain.
+    /// Returns the stores that have sent messages recently and have been ignored for a while, with the reason.
     pub fn ignored(&self, now: Instant) -> BTreeMap<StoreId, Ignored> {
         let calling = self.contacts.values().filter(|contact| now.since(contact.heard_at) <= REPORT_FOR);
         calling.filter_map(|contact| Some((contact.store, contact.reported?))).collect()
     }
 
-    /// The reason why this node's folder must not take part, if there is one. No message passes then.
+    /// Returns the reason why this node is fenced, if it is. A fenced node accepts no messages.
     pub fn refusal(&self) -> Option<Refusal> {
         self.memory.refusal
     }
 
-    /// Prophet itself has said that this node's store is gone. An earlier refusal stays.
+    /// Fences this node after Prophet itself has reported that its store is gone. An earlier fencing reason is kept.
     pub fn dismiss(&mut self) {
         self.memory.refusal.get_or_insert(Refusal::GivenUp(self.incarnation));
     }
 
-    /// The memory for the next run, with the refusal.
+    /// Returns the state to persist for the next run, including the fencing reason.
     pub fn to_save(&self) -> SavedVersions {
         self.memory.to_save()
     }
 
-    /// Drops the memory and the refusal. That is safe only once a [restore](crate::restore) is decided, which voids the
-    /// promises of all folders.
+    /// Clears the remembered versions and the fencing reason. This is safe only once a [restore](crate::restore) has
+    /// been decided, which voids the promises of all data directories.
     pub fn forget(&mut self) {
         self.memory = Memory::default();
         self.contacts.clear();
     }
 }
 
-/// Whether an objection ends this node. One witness suffices, since a lone survivor must stop two given-up nodes.
+/// Returns whether an objection from this peer makes the node exit. A single peer is enough, because a lone survivor
+/// must be able to stop two nodes that were given up.
 fn obeys(witness: &Standing, is_trusted: bool) -> bool {
     witness.is_known && !witness.is_gone && is_trusted
 }

@@ -1,21 +1,23 @@
-//! The list of versions in a data folder. Each start of its node adds one, with the number of batches that the files had
-//! then. That number is also the end of the version before it.
+//! The version history of a data directory. Each start of the node appends a version with the number of batches stored
+//! at that time. That number also marks the end of the previous version.
 
 use crate::{planted, types::FolderVersion};
 
-/// Versions in a folder's list.
+/// The maximum number of versions in a data directory's history.
 const VERSIONS_MAX: usize = 4096;
 
-/// Whether a folder with these versions contains all that was durable in the version `heard`.
+/// Returns whether a data directory with the history `versions` contains everything that was durable at the version
+/// `heard`.
 pub fn holds(versions: &[FolderVersion], heard: FolderVersion) -> bool {
     planted!(TrustCopies, return true);
-    // A version that the list has forgotten fails too, or a copy would pass after enough starts.
+    // A version that was evicted from the history fails the check too. Otherwise a stale copy would pass after enough
+    // restarts.
     let position = versions.iter().position(|version| version.incarnation == heard.incarnation);
     position.is_some_and(|at| versions.get(at + 1).is_none_or(|next| heard.batch <= next.batch))
 }
 
-/// Appends a version to a folder's list. A full list forgets the shortest run in its older half: that is a start which
-/// has failed, and which no other node remembers, while the run before a crash loop must stay.
+/// Appends a version to a data directory's history. A full history evicts the run with the fewest batches from its
+/// older half. That run is a failed start that no peer remembers, whereas the run before a crash loop must be kept.
 pub fn append(versions: &mut Vec<FolderVersion>, version: FolderVersion) {
     versions.push(version);
     if versions.len() <= VERSIONS_MAX {
@@ -23,7 +25,7 @@ pub fn append(versions: &mut Vec<FolderVersion>, version: FolderVersion) {
     }
     let batches = |at: &usize| versions[at + 1].batch.saturating_sub(versions[*at].batch);
     let shortest = (0..VERSIONS_MAX / 2).min_by_key(batches).expect("the list is full");
-    // The first batch of a version is also the end of the one before it, which must not move.
+    // Keep the evicted version's first batch, because it also marks the end of the previous version.
     versions[shortest].incarnation = versions.remove(shortest + 1).incarnation;
 }
 
@@ -48,7 +50,7 @@ mod tests {
 
     #[test]
     fn a_crash_loop_neither_admits_a_copy_nor_refuses_an_original() {
-        // The first run has ended with 1,000 batches in this folder, and each failed start adds two.
+        // The first run wrote 1,000 batches to this data directory, and each failed start adds two more.
         let mut versions = vec![version(1, 0)];
         for start in 0..VERSIONS_MAX as u64 + 300 {
             append(&mut versions, version(2 + start, 1000 + 2 * start));
