@@ -1,40 +1,40 @@
-//! The evidence for taking files back that were set aside, and the rule that judges it.
+//! The evidence needed to restore quarantined files, and the rules that evaluate it.
 
 use crate::{
     admission::holds,
     types::{FolderVersion, StoreId},
 };
 
-/// What a stopped node has found out about the store in the files that it has set aside.
+/// What a stopped node has learned from its peers about the store in its quarantined files.
 #[derive(Clone, Debug, Default)]
 pub struct Inquiry {
-    /// The store in the files.
+    /// The id of the store in the quarantined files.
     pub store: StoreId,
-    /// The versions that the files have gone through.
+    /// The version history recorded in the quarantined files.
     pub versions: Vec<FolderVersion>,
-    /// Whether another node knows the store as given up or removed.
+    /// Whether another node reports that the store was given up or removed.
     pub is_gone: bool,
-    /// The store or the member of Prophet that has taken its place, in words.
+    /// A description of the store or Prophet member that has replaced the quarantined one, if any.
     pub successor: Option<String>,
-    /// Each other node of the cluster, with its name.
+    /// The name and response of every other node in the cluster.
     pub others: Vec<(String, Testimony)>,
 }
 
-/// What another node says about the files.
+/// Another node's response to a query about the quarantined files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Testimony {
-    /// The node does not answer.
+    /// The node does not respond.
     Silent,
-    /// The node does not answer, and the administrator vouches that it knows of no recovery.
+    /// The node does not respond, but the administrator has confirmed that it knows of no recovery.
     Stopped,
-    /// The node runs, but has not said what it has heard of the files.
+    /// The node is running, but has not yet reported which version of the files it remembers.
     Pending,
-    /// The last version of the files that the node has heard of.
+    /// The node reported the last version of the files that it remembers, if any.
     Heard(Option<FolderVersion>),
 }
 
 impl Inquiry {
-    /// Why the store must not appear in the cluster again, whatever writes its files have.
+    /// Returns the reason why the store must not rejoin the cluster, regardless of which writes its files contain.
     pub fn objection_to_store(&self) -> Option<String> {
         if self.is_gone {
             return Some(format!("{} was given up or removed, and its shards have gone on without it", self.store));
@@ -54,7 +54,7 @@ impl Inquiry {
         ))
     }
 
-    /// Why the files may lack writes of the store.
+    /// Returns the reason why the quarantined files may lack some of the store's writes.
     pub(super) fn objection_to_files(&self) -> Option<String> {
         let (name, _) = self.others.iter().find(|(_, testimony)| match *testimony {
             Testimony::Silent | Testimony::Pending => true,

@@ -1,4 +1,4 @@
-//! What a [`FolderLife`](super::FolderLife) hears, and what it orders.
+//! The inputs and outputs of a [`FolderLife`](super::FolderLife): events and actions.
 
 use std::{collections::BTreeSet, ops::Deref, time::Duration};
 
@@ -11,7 +11,7 @@ use crate::{
     types::{ClusterId, StoreId},
 };
 
-/// The permission to rename or remove files. Only a [`FolderLife`](super::FolderLife) can make one, and it is used once.
+/// A single-use permission to rename or delete files. Only a [`FolderLife`](super::FolderLife) can create one.
 #[derive(Debug)]
 pub struct Proof<T>(pub(super) T);
 
@@ -23,73 +23,76 @@ impl<T> Deref for Proof<T> {
     }
 }
 
-/// To write `store.given-up`.
+/// The permission to abandon the data files by writing `store.given-up`.
 #[derive(Debug)]
 pub struct GiveUp {
-    /// The error that has shown the damage.
+    /// The message of the error that revealed the corruption.
     pub why: String,
 }
 
-/// To rename the files of both engines to `damaged-N.*`.
+/// The permission to quarantine the files of both engines by renaming them to `damaged-N.*`.
 #[derive(Debug)]
 pub struct SetAside;
 
-/// To remove `store.damaged`.
+/// The permission to delete the corruption marker `store.damaged`.
 #[derive(Debug)]
 pub struct Unmark;
 
-/// To remove files that were set aside.
+/// The permission to delete quarantined files.
 #[derive(Debug)]
 pub struct Remove {
-    /// The cluster that has all their data. Files that do not name it must stay.
+    /// The cluster that has all data of the quarantined files. Files that do not carry this id must be kept.
     pub cluster: ClusterId,
 }
 
-/// To put files that were set aside in the place of the present ones, which are renamed to `displaced-N.*`.
+/// The permission to restore quarantined files in place of the current ones, which are renamed to `displaced-N.*`.
 #[derive(Debug)]
 pub struct TakeBack {
-    /// The `N` of `damaged-N.*`.
+    /// The `N` in `damaged-N.*`, which identifies the set of quarantined files.
     pub number: u32,
 }
 
-/// The next thing to do. Each ends with [`Event::Done`], unless it names another event.
+/// The next action that the node must perform on its data directory. An action completes with [`Event::Done`] unless it
+/// specifies another event.
 #[derive(Debug)]
 pub enum Action {
-    /// Open the engines. Ends with [`Event::Opened`] or [`Event::NotOpened`].
+    /// Open the engines. Completes with [`Event::Opened`] or [`Event::NotOpened`].
     Open,
-    /// Wait until the store runs.
+    /// Wait until the store is running.
     AwaitStore,
-    /// Wait for [`Event::Failed`].
+    /// Do nothing until a read fails, which is reported as [`Event::Failed`].
     Idle,
-    /// Wait for about [`LOOK_EVERY`](super::LOOK_EVERY), with jitter, so that two nodes do not keep step.
+    /// Wait for about [`LOOK_EVERY`](super::LOOK_EVERY). The delay is jittered, so that two nodes do not act in
+    /// lockstep.
     Look,
-    /// Wait for this time.
+    /// Wait for the given duration.
     Sleep(Duration),
-    /// Read the data files again, past the engines. Ends with [`Event::Rechecked`].
+    /// Reread the data files, bypassing the engines. Completes with [`Event::Rechecked`].
     Recheck {
-        /// If false, only read errors count.
+        /// Whether wrong bytes fail the check. If false, only I/O errors do.
         counts_wrong_bytes: bool,
     },
-    /// Ask all nodes for their state. Ends with [`Event::Surveyed`].
+    /// Poll all nodes for their health. Completes with [`Event::Surveyed`].
     Survey,
-    /// Let all stores read all their data. Ends with [`Event::Verified`].
+    /// Have all stores read all their data. Completes with [`Event::Verified`].
     Verify,
-    /// Write `store.damaged`.
+    /// Write the corruption marker to `store.damaged`.
     SaveMark(Mark),
-    /// See [`Unmark`].
+    /// Delete the corruption marker.
     Unmark(Proof<Unmark>),
-    /// See [`GiveUp`].
+    /// Abandon the data files, so that the next start quarantines them.
     GiveUp(Proof<GiveUp>),
-    /// See [`SetAside`].
+    /// Quarantine the data files by renaming them.
     SetAside(Proof<SetAside>),
-    /// See [`Remove`].
+    /// Delete the quarantined files.
     Remove(Proof<Remove>),
     /// End this run of the node.
     Exit(Exit),
 }
 
 impl Action {
-    /// Such an action is not interrupted, since the machine could not tell what the folder has afterwards.
+    /// Returns whether the action modifies files. Such an action must not be interrupted, because the state machine
+    /// could not tell what the data directory contains afterwards.
     pub fn changes_files(&self) -> bool {
         matches!(
             self,
@@ -98,70 +101,71 @@ impl Action {
     }
 }
 
-/// How a run ends, each with the error for the log.
+/// How a run of the node ends. Each variant carries the error message to log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Exit {
-    /// The node cannot help itself.
+    /// The node exits with a disk error from which it cannot recover by itself.
     Disk(String),
-    /// The node starts again with the same files.
+    /// The node restarts with the same files.
     Restart(String),
-    /// The node starts again, and sets its files aside.
+    /// The node restarts and quarantines its files.
     GivenUp(String),
 }
 
-/// The result of an [`Action`], or a failure of the node.
+/// The result of an [`Action`], or a read failure in the running node.
 #[derive(Clone, Debug)]
 pub enum Event {
-    /// An action without a result has ended.
+    /// An action that has no result has completed.
     Done,
-    /// The engines are open. With the mark of earlier runs, if there is one.
+    /// The engines are open. Carries the corruption marker of earlier runs, if there is one.
     Opened(Option<Mark>),
-    /// A file cannot be read as it was written.
+    /// The engines failed to open, because a file is unreadable or corrupt.
     NotOpened {
-        /// Whether that proves damage.
+        /// The kind of failure, which determines whether it proves corruption.
         fault: ReadFault,
-        /// The error.
+        /// The error message.
         why: String,
     },
-    /// The running node has met such a file, and its engine takes no more work.
+    /// The running node hit an unreadable or corrupt file, and its engine accepts no more work.
     Failed {
-        /// Whether that proves damage.
+        /// The kind of failure, which determines whether it proves corruption.
         fault: ReadFault,
-        /// The error.
+        /// The error message.
         why: String,
-        /// The same, as a line of the mark.
+        /// The error as an entry for the corruption marker.
         line: FileFault,
     },
-    /// The fault that the files still have.
+    /// The recheck has finished. Carries the fault that it found, or `None` if the files are healthy.
     Rechecked(Option<ReadFault>),
-    /// The state of the cluster.
+    /// The health poll has finished with this survey of the cluster.
     Surveyed(Survey),
-    /// The stores that have read all their data and have no damage left, or the reason why one has not.
+    /// The verification has finished. Carries the stores that read all their data and have no corruption left, or the
+    /// reason why a store failed.
     Verified(Result<BTreeSet<StoreId>, String>),
 }
 
-/// What the node sees without asking another one, at the time of an event.
+/// The node's local view of its data directory at the time of an event.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Local {
-    /// The folder has `store.given-up`.
+    /// Whether `store.given-up` exists, which means that the files are abandoned.
     pub is_given_up: bool,
-    /// It has `store.peers`: the cluster is built to survive the loss of this node.
+    /// Whether `store.peers` exists, which means that the cluster is built to survive the loss of this node.
     pub has_peers: bool,
-    /// It has `damaged-N.*`.
+    /// Whether quarantined files (`damaged-N.*`) exist.
     pub has_files_aside: bool,
-    /// An engine has met an error in this run.
+    /// Whether an engine has hit an error in this run.
     pub has_failed_engine: bool,
-    /// The disk has little more than its reserve.
+    /// Whether the disk has little free space beyond its reserve.
     pub is_short_of_space: bool,
 }
 
-/// The machine's part of the node's [`DiskReport`](crate::wire::DiskReport).
+/// The part of the node's [`DiskReport`](crate::wire::DiskReport) that describes the lifecycle of its data directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// The error that shows that a file is damaged.
+    /// The message of the error that revealed a corrupt file, if there is one.
     pub damaged_file: Option<String>,
-    /// Why the node keeps its damaged files, or those that lie aside.
+    /// The reason why the node is keeping its corrupt or quarantined files.
     pub obstacle: Option<String>,
-    /// Whether the node is about to give its files up.
+    /// Whether the node is about to abandon its files.
     pub is_leaving: bool,
 }

@@ -1,4 +1,4 @@
-//! The mark of a folder whose node has met a bad page.
+//! The corruption marker, which records that a node has hit a bad page in its data directory.
 
 use std::collections::BTreeSet;
 
@@ -8,28 +8,28 @@ use crate::{
     types::ShardId,
 };
 
-/// A read error counts as lasting when so many runs of the node, or so many checks of its files, have met one.
+/// The number of runs or file checks that must hit a read error before it counts as persistent.
 pub(super) const TRIES: usize = 3;
-/// Errors that a mark keeps.
+/// The maximum number of errors that a corruption marker keeps.
 const ERRORS_MAX: usize = 256;
-/// The factor by which [`Mark::neighbours`] grows with each further shard.
+/// The factor by which [`Mark::neighbours`] grows with each additional affected shard.
 const NEIGHBOURS_GROWTH: usize = 8;
 
-/// A line of the file `store.damaged`: an error that has ended a run of the node.
+/// A read error that ended a run of the node, stored as one line of `store.damaged`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct FileFault {
-    /// The error in words.
+    /// The error message.
     pub line: String,
-    /// Whether it proves damage.
+    /// The kind of failure, which determines whether it proves corruption.
     pub fault: ReadFault,
-    /// Whether a block had only zeros.
+    /// Whether the failed block contained only zeros.
     pub is_zeroed: bool,
-    /// The shard whose turn has met the error, if one has.
+    /// The shard whose turn hit the error, if any.
     pub shard: Option<ShardId>,
 }
 
 impl FileFault {
-    /// The error in a line of the file.
+    /// Parses one line of `store.damaged`.
     pub fn parse(line: &str) -> FileFault {
         Self::with_fields(line).unwrap_or_else(|| {
             let (fault, is_zeroed, shard) = parse_damage_line(line);
@@ -37,7 +37,8 @@ impl FileFault {
         })
     }
 
-    /// `None` for the line of an older release, which has only the words.
+    /// Parses a line that starts with structured fields. Returns `None` for a line from an older release, which has
+    /// only the message.
     fn with_fields(line: &str) -> Option<FileFault> {
         let (fields, words) = line.strip_prefix('[')?.split_once("] ")?;
         let field = |name| fields.split(' ').find_map(|field| field.strip_prefix(name));
@@ -49,7 +50,7 @@ impl FileFault {
         })
     }
 
-    /// Its line.
+    /// Formats the error as a line of `store.damaged`.
     fn text(&self) -> String {
         let is_proven = self.fault == ReadFault::WrongBytes;
         let shard = self.shard.map_or_else(String::new, |shard| format!(" shard={}", shard.0));
@@ -57,7 +58,8 @@ impl FileFault {
     }
 }
 
-/// The content of `store.damaged`: the errors that have ended runs of the node, a line each, the last one first.
+/// The corruption marker in `store.damaged`. It lists the errors that ended runs of the node, one per line, newest
+/// first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Mark(Vec<FileFault>);
 
@@ -68,52 +70,55 @@ impl FromIterator<FileFault> for Mark {
 }
 
 impl Mark {
-    /// The text of the file.
+    /// Formats the marker as the contents of `store.damaged`.
     pub fn text(&self) -> String {
         Vec::from_iter(self.0.iter().map(FileFault::text)).join("\n")
     }
 
-    /// The last error. On a full disk the mark may have no text.
+    /// Returns the message of the newest error. Falls back to a generic message, because a marker written on a full
+    /// disk may be empty.
     pub(super) fn why(&self) -> &str {
         self.0.first().map_or(DAMAGED, |fault| &fault.line)
     }
 
-    /// This mark after one more run that has ended with `last`.
+    /// Returns this marker extended by `last`, the error that ended another run.
     pub(super) fn with(&self, last: FileFault) -> Mark {
-        // Repeats count as runs, but must not push the errors of other shards out.
+        // Keep a few repeats, which count as runs, but not so many that they evict the errors of other shards.
         let (same, others): (Vec<_>, Vec<_>) = std::iter::once(&last).chain(&self.0).partition(|fault| **fault == last);
         same.into_iter().take(TRIES).chain(others).take(ERRORS_MAX).cloned().collect()
     }
 
+    /// Returns the number of recorded runs that ended with an error.
     pub(super) fn runs(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether a run has met wrong bytes, and not only errors of the system.
+    /// Returns whether corruption is proven, meaning that a run has read wrong bytes and not only hit I/O errors. An
+    /// empty marker counts as proof.
     pub(super) fn has_proof(&self) -> bool {
         self.0.is_empty() || self.0.iter().any(|line| line.fault == ReadFault::WrongBytes)
     }
 
-    /// The shards whose turns have met the errors.
+    /// Returns the shards whose turns hit the recorded errors.
     pub fn shards(&self) -> impl Iterator<Item = ShardId> {
         self.0.iter().filter_map(|fault| fault.shard)
     }
 
-    /// How many replicas on each side of those shards must stop applying too. A page can have the rows of many
-    /// neighbouring shards, and learning them one by one would cost a restart for each.
+    /// Returns how many replicas on each side of an affected shard must also stop applying entries. A page can hold the
+    /// rows of many adjacent shards, and discovering them one by one would cost a restart each.
     pub fn neighbours(&self) -> usize {
         let proven = self.0.iter().filter(|line| line.fault == ReadFault::WrongBytes);
         let shards: BTreeSet<_> = proven.filter_map(|line| line.shard).collect();
         NEIGHBOURS_GROWTH.saturating_pow(shards.len().saturating_sub(1) as u32) - 1
     }
 
-    /// Whether the replicas that have met the errors must stop applying. Not after a single read error: it may have
-    /// come to all replicas of a shard, and then none would serve.
+    /// Returns whether the affected replicas must become witnesses, which stop applying entries. A single I/O error is
+    /// not enough: it may have hit all replicas of a shard, and then none of them would serve requests.
     pub fn needs_witnesses(&self) -> bool {
         self.has_proof() || self.runs() > 1
     }
 
-    /// Whether a run has met a zeroed block.
+    /// Returns whether any run has hit a zeroed block.
     pub(super) fn has_zeroed_block(&self) -> bool {
         self.0.iter().any(|fault| fault.is_zeroed)
     }

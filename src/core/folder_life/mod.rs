@@ -1,46 +1,47 @@
-//! The life of a data folder: when a node trusts its files, when it gives them up, and when it removes them.
+//! The lifecycle of a data directory: when a node trusts its files, when it abandons them, and when it deletes them.
 //!
-//! A node with a damaged page or journal cannot tell which rows, entries or votes it has lost. So it *gives its files
-//! up*: the next start renames them (*sets them aside*), returns as a new store, and gets its replicas from the others
-//! (a *refill*), as after a swapped disk. [`FolderLife`] makes all these decisions. It is a plain value: one task tells
-//! it what has happened, and performs the [`Action`] that it answers with.
+//! A node with a corrupt page or WAL cannot tell which rows, entries or votes it has lost, so it *abandons* (gives up)
+//! its files. The next start *quarantines* them by renaming, joins as a new store, and receives its replicas from the
+//! other nodes (a *refill*), as after a disk replacement. [`FolderLife`] makes all of these decisions. It is a plain
+//! state machine: one task feeds it events, and performs each [`Action`] that it returns.
 //!
 //! ```text
-//! Closed ─▶ Opening ─▶ Starting ─▶ Sound        no mark, and no files aside
-//!              │           ├─────▶ Refilling ─▶ Sound or KeptAside
-//!              │           └─────▶ Suspect      an earlier run has left a mark; if the files are sound, as above
+//! Closed ─▶ Opening ─▶ Starting ─▶ Healthy      no corruption marker, and no quarantined files
+//!              │           ├─────▶ Refilling ─▶ Healthy or KeepingQuarantined
+//!              │           └─────▶ Suspect      an earlier run left a marker; if the recheck passes, as above
 //!              │                      ▼
-//!              └─────────────────▶ Leaving ─▶ GivenUp
+//!              └─────────────────▶ Leaving ─▶ Abandoned
 //!                                     ▲
-//! any state of a running node ───▶ Damaged      a read has failed in this run
+//! any state of a running node ───▶ Corrupt      a read has failed in this run
 //! ```
 //!
-//! A node that may not leave goes back to `Suspect`, or starts again with the same files. So does one whose read error
-//! may still pass. The files of the store and of Prophet have one fate, since the folder has one identity: damage in
-//! either gives both up.
+//! A node that may not abandon its files returns to `Suspect`, or restarts with the same files. So does a node whose
+//! read error may be transient. The store's and Prophet's files are treated as a unit, because the data directory has a
+//! single identity: corruption in either abandons both.
 //!
-//! The engine replaces a file with a complete copy of it when it shrinks, repairs or migrates that file. Apart from
-//! that, a file with data is renamed or removed only with a [`Proof`], which only this module can make:
+//! The engine replaces a file with a complete copy when it shrinks, repairs or migrates that file. Apart from that,
+//! renaming or deleting a data file requires a [`Proof`], which only this module can create:
 //!
-//! - [`GiveUp`] needs a cluster that is built to survive the loss of a node ([`Local::has_peers`], which
-//!   `node::damage::contacts` keeps). A folder that does not open because of wrong bytes is then given up without a
-//!   question, since its node cannot run and so helps no majority. All others need lasting damage, a majority of each
-//!   shard and of Prophet without this node, and a *verification*: each other store that answers and knows of no damaged
-//!   file has read all its data, and has no damage left.
+//! - [`GiveUp`] requires a cluster that is built to survive the loss of a node ([`Local::has_peers`], maintained by
+//!   `node::damage::contacts`). A data directory that fails to open because of wrong bytes is then abandoned without
+//!   consulting the peers, since its node cannot run and so contributes to no quorum. All other cases require
+//!   persistent corruption, a quorum for every shard and for Prophet without this node, and a *verification*: every
+//!   other store that responds and knows of no corrupt file has read all its data, and has no corruption left.
 //! - [`SetAside`] follows at the next start.
-//! - [`Unmark`] needs a pass without an error over the files that a running node reads, which are all but the journals.
-//! - [`Remove`] needs a healthy cluster; on a disk that is short of space, one that serves and can spare this node. It
-//!   needs a verification too, and no shard may ever have gone on without its majority, since a recovery makes a cluster
-//!   healthy by losing writes. Only files that name this cluster are removed. Their rows are not compared with the
-//!   cluster's, so an administrator who starts a majority from old copies of its folders loses the later writes.
-//! - [`TakeBack`] needs an administrator, and an [`Inquiry`] in which the store has no successor, was not given up, and
-//!   has all writes that the other nodes have heard of. `node::damage::take_back` begins one only for whole files.
+//! - [`Unmark`] requires an error-free pass over the files that a running node reads, which are all except the WALs.
+//! - [`Remove`] requires a healthy cluster or, if the disk is low on space, one that serves all keys and can spare this
+//!   node. It also requires a verification, and that no shard has ever been recovered without its quorum, because a
+//!   recovery makes a cluster healthy by losing writes. Only files that carry this cluster's id are deleted. Their rows
+//!   are not compared with the cluster's, so an administrator who starts a quorum from stale copies of its data
+//!   directories loses the later writes.
+//! - [`TakeBack`] requires an administrator, and an [`Inquiry`] showing that the store has no successor, was not given
+//!   up, and has all writes that the other nodes know of. `node::damage::take_back` starts one only for intact files.
 //!
-//! Invariants, which `tests/core/folder_life.rs` checks for all orders of the steps and crashes of three nodes. There
-//! each survey is atomic and all damage exists from the start; seeds cover the rest.
-//! - the last good copy is never given up. A folder with wrong bytes is no good copy;
-//! - no replica is given up that a majority needs, also if two nodes want to leave at once;
-//! - files that were set aside stay while no good copy is in use, and after a recovery.
+//! Invariants, which `tests/core/folder_life.rs` checks for all interleavings of the steps and crashes of three nodes.
+//! In that test each survey is atomic and all corruption exists from the start; simulation seeds cover the rest.
+//! - the last good copy is never abandoned. A data directory with wrong bytes is not a good copy;
+//! - no replica that a quorum needs is abandoned, even if two nodes want to leave at the same time;
+//! - quarantined files are kept while no good copy is in use, and after a recovery.
 
 mod inquiry;
 mod io;
@@ -65,84 +66,85 @@ use crate::{
     types::{Instant, StoreId},
 };
 
-/// The interval at which a node looks at its files and its peers.
+/// The interval at which a node polls the state of its files and its peers.
 pub const LOOK_EVERY: Duration = Duration::from_secs(2);
-/// The longest backoff between two tries that each read all data of a store.
+/// The maximum backoff between two attempts that each read all data of a store.
 pub const BACKOFF_MAX: Duration = Duration::from_secs(600);
-/// The seconds between two tries to open files that the disk cannot read.
+/// The delays in seconds between attempts to open files after an I/O error.
 const OPENING_PAUSES: [u64; 4] = [1, 2, 4, 8];
-/// A node whose engine has failed tries so often to leave before it starts again. Its shards need time for their
-/// elections.
+/// The number of times that a node with a failed engine tries to abandon its files before it restarts. The retries give
+/// its shards time to elect new leaders.
 const TRIES_BEFORE_RESTART: usize = 4;
 
+// The reasons for keeping quarantined files, as shown to the administrator.
 const AFTER_RECOVERY: &str = "they may have the only copy of writes that `ctl recover` has lost";
 const OF_UNKNOWN_CLUSTER: &str = "it cannot tell that they are of this cluster";
 
-/// The state of a data folder in one run of its node.
+/// The state of a data directory during one run of its node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum State {
-    /// The node has locked the folder, and has not read it yet.
+    /// The node has locked the data directory, but has not read it yet.
     Closed,
     /// The engines are being opened.
     Opening {
-        /// The tries that have ended with a read error.
+        /// The number of attempts that have failed with a read error.
         failures: usize,
     },
     /// The engines are open, and the store has not started yet.
     Starting,
-    /// Nothing is to be done.
+    /// The files are healthy, and there is nothing to do.
     Sound,
-    /// An earlier run has left a [`Mark`]. The node serves, and reads its files again.
+    /// An earlier run left a corruption marker ([`Mark`]). The node serves requests while it rechecks its files.
     Suspect {
-        /// The checks that have ended with a read error. Wrong bytes count as all of them.
+        /// The number of checks that have failed with a read error. Wrong bytes set it to the limit immediately.
         failed_checks: usize,
     },
-    /// The mark is being removed.
+    /// The recheck passed, and the corruption marker is being removed.
     Cleared,
-    /// A read has failed in this run, and the mark is being saved.
+    /// A read has failed in this run, and the corruption marker is being written.
     Damaged(ReadFault),
-    /// The node waits for a read error to pass, and then starts again.
+    /// The node waits for a read error to clear, and then restarts.
     Restarting,
-    /// The node asks whether the cluster can do without its files.
+    /// The node is checking whether the cluster can do without its files, so that it can abandon them.
     Leaving(Cause, Phase),
-    /// The next start sets the files aside.
+    /// The files are abandoned, and the next start quarantines them.
     GivenUp,
-    /// Files lie aside, and the node asks whether the cluster has all that they had.
+    /// Quarantined files exist, and the node is checking whether the cluster has all their data.
     Refilling(Phase),
-    /// The files that lie aside are being removed.
+    /// The quarantined files are being deleted.
     Removing,
-    /// Files lie aside until an administrator removes them.
+    /// The quarantined files are kept until an administrator deletes them.
     KeptAside,
 }
 
-/// Why a node wants to give its files up.
+/// The reason why a node wants to abandon its files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Cause {
-    /// The disk cannot read them, so the node does not run.
+    /// The files cannot be opened because of I/O errors, so the node is not running.
     Unreadable,
-    /// The mark of an earlier run has turned out to be right.
+    /// A recheck has confirmed the corruption marker of an earlier run.
     Marked,
     /// An engine has failed in this run.
     Failed {
-        /// The tries to leave before the node starts again.
+        /// The remaining attempts to abandon the files before the node restarts.
         tries_left: usize,
     },
 }
 
-/// The steps of the question whether the other nodes have all data.
+/// The phases of checking that the other nodes have all of this node's data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Phase {
-    /// The pause before the next try.
+    /// The node waits before the next attempt.
     Waiting,
-    /// A first survey, which is cheap, shows whether a verification is worth its cost.
+    /// A cheap first survey of the cluster shows whether a verification is worth its cost.
     Surveying,
-    /// All stores read all their data.
+    /// All stores read all their data to check it for corruption.
     Verifying,
-    /// A second survey, since the cluster may have changed during the verification.
+    /// A second survey confirms the result, because the cluster may have changed during the verification.
     Confirming,
 }
 
-/// When a try that reads much data may be repeated.
+/// The backoff schedule for an operation that reads a lot of data.
 #[derive(Clone, Debug)]
 struct Retry {
     due: Instant,
@@ -161,17 +163,18 @@ impl Retry {
     }
 }
 
-/// The decisions about one data folder, for one run of its node.
+/// The state machine that decides when to trust, abandon and delete the files of a data directory, for one run of its
+/// node.
 #[derive(Clone, Debug)]
 pub struct FolderLife {
     state: State,
-    /// The content of `store.damaged`.
+    /// The corruption marker, as stored in `store.damaged`.
     mark: Option<Mark>,
-    /// The error that has shown the damage.
+    /// The message of the error that revealed the corruption.
     why: String,
-    /// Why the node keeps its damaged files, or those that lie aside.
+    /// The reason why the node is keeping its corrupt or quarantined files.
     obstacle: Option<String>,
-    /// The stores that have read all their data in the last verification.
+    /// The stores that read all their data in the last verification.
     verified: BTreeSet<StoreId>,
     checks: Retry,
     verifications: Retry,
@@ -192,8 +195,9 @@ impl Default for FolderLife {
 }
 
 impl FolderLife {
-    /// Takes the result of the last action, and gives the next one. A new value begins with [`Event::Done`].
-    /// [`Event::Failed`] may come once, in place of the result of an action that [changes no file](Action::changes_files).
+    /// Takes the result of the previous action, and returns the next action. The first event must be [`Event::Done`].
+    /// [`Event::Failed`] may occur once, instead of the result of an action that [changes no
+    /// files](Action::changes_files).
     pub fn step(&mut self, now: Instant, event: Event, local: &Local) -> Action {
         match (self.state, event) {
             (State::Closed, Event::Done) => {
@@ -228,17 +232,18 @@ impl FolderLife {
         }
     }
 
-    /// The present state.
+    /// Returns the current state.
     pub fn state(&self) -> State {
         self.state
     }
 
-    /// The errors of earlier runs, and of this one.
+    /// Returns the corruption marker, which lists the errors of this run and earlier ones.
     pub fn mark(&self) -> Option<&Mark> {
         self.mark.as_ref()
     }
 
-    /// What other nodes must hear of this folder. It must be published before the action of the same step begins.
+    /// Returns the status that other nodes need to know about this data directory. The caller must publish it before
+    /// starting the action that the same step returned.
     pub fn report(&self) -> Report {
         Report {
             damaged_file: self.mark.is_some().then(|| self.why.clone()),
@@ -247,8 +252,8 @@ impl FolderLife {
         }
     }
 
-    /// An administrator wants the files back that were set aside last, as the set with this `number`. Fails with
-    /// the reason if the cluster may have gone on without them.
+    /// Authorizes an administrator's request to restore the most recently quarantined files, whose set has this
+    /// `number`. Fails with the reason if the cluster may have moved on without them.
     pub fn take_back(&self, number: u32, inquiry: &Inquiry) -> Result<Proof<TakeBack>, String> {
         assert_eq!(self.state, State::Opening { failures: 0 }, "files are taken back only while no node has them open");
         let objection = inquiry.objection_to_store().or_else(|| inquiry.objection_to_files());
@@ -258,7 +263,8 @@ impl FolderLife {
 
     fn not_opened(&mut self, failures: usize, fault: ReadFault, why: String, local: &Local) -> Action {
         planted!(ReadErrorIsDamage, let fault = ReadFault::WrongBytes);
-        // Shared storage gives a passing error to all nodes at once, so a read error must last before it counts.
+        // Retry first: shared storage can return a transient error to all nodes at once, so a read error counts only if
+        // it persists.
         if fault == ReadFault::Unreadable
             && let Some(pause) = OPENING_PAUSES.get(failures).copied().map(Duration::from_secs)
         {
@@ -272,12 +278,12 @@ impl FolderLife {
         self.why = why;
         match fault {
             ReadFault::Unreadable => self.try_to_leave(Cause::Unreadable),
-            // This folder will never open, and so helps no majority.
+            // This data directory will never open, so no quorum can depend on it.
             ReadFault::WrongBytes => self.give_up(),
         }
     }
 
-    /// The store runs, so the node can ask its peers.
+    /// Chooses the first state after the store has started, when the node is able to query its peers.
     fn start(&mut self, local: &Local) -> Action {
         if self.mark.is_none() {
             return self.trust(local);
@@ -286,7 +292,7 @@ impl FolderLife {
         Action::Look
     }
 
-    /// The files in use are sound, as far as the node knows.
+    /// Treats the files in use as healthy, and moves on to any quarantined files.
     fn trust(&mut self, local: &Local) -> Action {
         assert!(self.mark.is_none(), "a marked folder is not trusted");
         (self.obstacle, self.verifications) = (None, Retry::default());
@@ -304,24 +310,24 @@ impl FolderLife {
             State::Damaged(_) | State::Restarting | State::Leaving(Cause::Failed { .. } | Cause::Unreadable, _)
         );
         assert!(!has_failed && self.state != State::GivenUp, "only the first error of a run is judged");
-        // Without other copies a refill would lose the data, so the administrator must decide.
+        // Without other replicas, abandoning the files would lose the data, so the administrator must decide.
         if !local.has_peers {
             return Action::Exit(Exit::Disk(why));
         }
-        // The mark comes before all else, since the next start must know which page to avoid.
+        // Write the marker before anything else, because the next start must know which page to avoid.
         let mark = self.mark.take().unwrap_or_default().with(line);
         (self.state, self.mark, self.why, self.obstacle) = (State::Damaged(fault), Some(mark.clone()), why, None);
         Action::SaveMark(mark)
     }
 
-    /// The mark with the error of this run is durable.
+    /// Decides whether to restart or to abandon the files, once the marker with this run's error is durable.
     fn marked(&mut self, fault: ReadFault) -> Action {
         let runs = self.mark.as_ref().expect("it was just saved").runs();
         planted!(ReadErrorIsDamage, let fault = ReadFault::WrongBytes);
         if fault == ReadFault::Unreadable && runs < TRIES {
             log::error!(why = self.why, "the disk cannot read a file: this node starts again, and reads it anew");
             self.state = State::Restarting;
-            // An error that has come twice gets more time to pass.
+            // Wait longer if the error has occurred before, to give it more time to clear.
             return Action::Sleep(LOOK_EVERY * (runs as u32 - 1));
         }
         log::error!(
@@ -336,7 +342,7 @@ impl FolderLife {
     }
 
     fn look_at_mark(&mut self, now: Instant, failed_checks: usize, local: &Local) -> Action {
-        // The error of that engine is on its way, as `Event::Failed`.
+        // The engine's error is about to arrive as `Event::Failed`.
         if local.has_failed_engine {
             return Action::Look;
         }
@@ -344,19 +350,20 @@ impl FolderLife {
             return self.leave_if_damaged(now, failed_checks, local);
         }
         let mark = self.mark.as_ref().expect("only a mark makes a folder suspect");
-        // Only the engine can tell a zeroed block from one that was never written, so no check could clear it.
+        // Only the engine can distinguish a zeroed block from one that was never written, so a recheck could not clear
+        // the marker.
         if mark.has_zeroed_block() {
             return self.rechecked(now, failed_checks, Some(ReadFault::WrongBytes), local);
         }
-        // A run that ends in a flush leaves free blocks without their checksums. So wrong bytes count only if an engine
-        // has met some.
+        // A run that exits during a flush leaves free blocks without valid checksums. Wrong bytes therefore count only
+        // if an engine has encountered some.
         Action::Recheck { counts_wrong_bytes: mark.has_proof() }
     }
 
     fn rechecked(&mut self, now: Instant, failed_checks: usize, fault: Option<ReadFault>, local: &Local) -> Action {
         planted!(KeepDamageMark, let fault = Some(ReadFault::WrongBytes));
         let failed_checks = match fault {
-            // An engine has met an error during the check, which the mark is about to get.
+            // An engine failed during the check, and its error is about to be added to the marker.
             None if local.has_failed_engine => return Action::Look,
             None => {
                 log::warn!(was = self.why, "all files were read again and are sound: they no longer count as damaged");
@@ -400,7 +407,7 @@ impl FolderLife {
             }
             (Phase::Waiting, Event::Done) => return self.try_to_leave(cause),
             (Phase::Surveying, Event::Surveyed(survey)) => match survey.can_spare_node() {
-                // The majority that is left may have damage that no read has met yet.
+                // Verify first, because the remaining quorum may have corruption that no read has detected yet.
                 Ok(()) => {
                     log::info!("this node waits until the others have verified their data");
                     self.state = State::Leaving(cause, Phase::Verifying);
@@ -408,8 +415,9 @@ impl FolderLife {
                 }
                 Err(obstacle) => obstacle,
             },
-            // From this state on the report announces the leave. So of two nodes that get here, the one that surveys
-            // last sees the other. A node whose files do not open announces nothing, and the others count it as down.
+            // From this state on, the node's report announces that it is leaving. If two nodes get here, the one that
+            // surveys last sees the other. A node whose files do not open announces nothing, but the others count it as
+            // down.
             (Phase::Verifying, Event::Verified(Ok(stores))) => {
                 (self.state, self.verified) = (State::Leaving(cause, Phase::Confirming), stores);
                 return Action::Survey;
@@ -426,7 +434,7 @@ impl FolderLife {
         self.stay(now, cause, phase, obstacle)
     }
 
-    /// The node must keep its files for now. It has come as far as `phase`.
+    /// Keeps the files for now, because `obstacle` stopped the attempt to abandon them in `phase`.
     fn stay(&mut self, now: Instant, cause: Cause, phase: Phase, obstacle: String) -> Action {
         match cause {
             Cause::Unreadable => {
@@ -438,7 +446,7 @@ impl FolderLife {
                 if phase != Phase::Surveying {
                     self.verifications.postpone(now);
                 }
-                // The files are checked again meanwhile, since a read error may still pass.
+                // Keep rechecking the files in the meantime, because a read error may still clear.
                 self.state = State::Suspect { failed_checks: TRIES };
             }
             Cause::Failed { tries_left } => {
@@ -457,7 +465,7 @@ impl FolderLife {
 
     fn refill(&mut self, now: Instant, phase: Phase, event: Event, local: &Local) -> Action {
         let (phase, action) = match (phase, event) {
-            // An administrator has removed them.
+            // An administrator has deleted the quarantined files.
             (Phase::Waiting, Event::Done) if !local.has_files_aside => return self.trust(local),
             (Phase::Waiting, Event::Done) if local.has_failed_engine || now < self.verifications.due => {
                 (Phase::Waiting, Action::Look)
@@ -489,7 +497,8 @@ impl FolderLife {
         action
     }
 
-    /// The `survey` has followed the verification, so it shows a recovery that has come meanwhile.
+    /// Deletes the quarantined files, unless the cluster has ever been recovered. `survey` was taken after the
+    /// verification, so it also reveals a recovery that happened in the meantime.
     fn remove(&mut self, survey: &Survey, local: &Local) -> Action {
         planted!(RemoveFilesAfterRecovery, let survey = &Survey { was_recovered: false, ..survey.clone() });
         if survey.was_recovered {
@@ -499,7 +508,7 @@ impl FolderLife {
         Action::Remove(Proof(Remove { cluster: survey.cluster }))
     }
 
-    /// Keeps the files that still lie aside, for this reason.
+    /// Keeps any remaining quarantined files until an administrator deletes them, and reports `why`.
     fn keep_aside(&mut self, why: &str, local: &Local) -> Action {
         if !local.has_files_aside {
             return self.trust(local);

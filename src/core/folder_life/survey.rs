@@ -1,4 +1,4 @@
-//! The evidence that a node has of the other copies of its data.
+//! A node's evidence about the other copies of its data.
 
 use std::collections::BTreeSet;
 
@@ -8,27 +8,28 @@ use crate::{
     wire::{DiskReport, Severity},
 };
 
-/// The answers of all nodes to one roll call, as far as they matter for the files of the node that has asked.
+/// The results of one health poll of all nodes, reduced to what the polling node needs to decide about its own files.
 #[derive(Clone, Debug, Default)]
 pub struct Survey {
-    /// The cluster that was asked.
+    /// The id of the polled cluster.
     pub cluster: ClusterId,
-    /// Why the survey may lack shards, or the report of a store that counts as sound. Such a survey proves nothing.
+    /// The reason why the survey may be missing shards, or the report of a store that counts as healthy. An incomplete
+    /// survey proves nothing.
     pub blindness: Option<String>,
-    /// Why a shard or Prophet would have no majority without this node.
+    /// The reason why a shard or Prophet would lose its quorum without this node.
     pub need: Option<String>,
-    /// The reports of the other stores that answer.
+    /// The disk reports of the other stores that responded.
     pub others: Vec<DiskReport>,
-    /// Whether all shards have all their replicas, and no node has trouble.
+    /// Whether all shards are fully replicated, and no node has a problem.
     pub is_healthy: bool,
-    /// Whether all keys are served.
+    /// Whether the cluster serves all keys.
     pub serves: bool,
-    /// Whether `ctl recover` has ever let a shard go on without its majority.
+    /// Whether `ctl recover` has ever made a shard continue without its quorum.
     pub was_recovered: bool,
 }
 
 impl Survey {
-    /// The survey that the store `own` of `cluster` has made.
+    /// Builds the survey of `cluster` from a health diagnosis, from the viewpoint of the store `own`.
     pub fn new(diagnosis: &Diagnosis, cluster: ClusterId, own: StoreId) -> Survey {
         let need = match diagnosis.obstacles(&own.to_string()) {
             Some(obstacles) => obstacles.into_iter().next(),
@@ -48,12 +49,13 @@ impl Survey {
         }
     }
 
-    /// No node could be asked, for this reason.
+    /// Returns an incomplete survey for a poll that reached no node, with the reason `why`.
     pub fn blind(why: String) -> Survey {
         Survey { blindness: Some(why), ..Survey::default() }
     }
 
-    /// Whether all shards and Prophet keep a majority without this node, and no other store needs a value from it.
+    /// Checks that all shards and Prophet keep a quorum without this node, and that no other store needs a value from
+    /// it. The error explains why not.
     pub(super) fn can_spare_node(&self) -> Result<(), String> {
         if let Some(obstacle) = self.blindness.as_ref().or(self.need.as_ref()) {
             return Err(obstacle.clone());
@@ -61,22 +63,23 @@ impl Survey {
         if let Some(other) = self.others.iter().find(|other| other.is_leaving || other.damaged > 0) {
             return Err(format!("{} has damage of its own, and comes first", other.store));
         }
-        // A store with a damaged file cannot verify its rows, and each shard needs one replica that has.
+        // A store with a corrupt file cannot verify its rows, and each shard needs at least one verified replica.
         if self.others.iter().filter(|other| other.damaged_file.is_some()).count() + 1 >= REDUNDANT {
             return Err("two other stores have damaged files too".into());
         }
         Ok(())
     }
 
-    /// Whether the cluster does without the files that this node has set aside.
+    /// Returns whether the cluster no longer needs this node's quarantined files.
     pub(super) fn shows_refill(&self, is_short_of_space: bool) -> bool {
-        // The old files may take the space that the new replicas need, and then the cluster cannot get healthy.
+        // The quarantined files may occupy the space that the new replicas need, which would keep the cluster from ever
+        // becoming healthy.
         let needs_space = is_short_of_space && self.can_spare_node().is_ok();
         self.blindness.is_none() && self.serves && (self.is_healthy || needs_space)
     }
 
-    /// Whether each store that this survey counts as sound is among the `verified`. A verification passes over a store
-    /// that is silent when it begins, and that store may be back by now.
+    /// Checks that every store that this survey considers healthy is in `verified`. A verification skips stores that
+    /// are down when it starts, and such a store may have returned since.
     pub(super) fn is_covered_by(&self, verified: &BTreeSet<StoreId>) -> Result<(), String> {
         let mut sound = self.others.iter().filter(|other| other.damaged_file.is_none());
         match sound.find(|other| !verified.contains(&other.store)) {
