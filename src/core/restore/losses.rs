@@ -1,8 +1,9 @@
-//! Finds the keys that may lack a write which was acknowledged before the oldest snapshot.
+//! Finds the key ranges that may have lost a write which was acknowledged before the oldest volume snapshot.
 //!
-//! A majority of the shard's voters had such a write, and each of their snapshots still has it, unless the replica was
-//! destroyed before. So the latest log has the write if most voters of the newest descriptor still have these keys. A
-//! replica that has missed a split counts, since its store has acknowledged nothing in the new shard.
+//! A quorum of the shard's voters had such a write, and each of their snapshots still contains it, unless the replica
+//! was destroyed earlier. The most up-to-date log therefore contains the write if a majority of the voters in the
+//! newest descriptor still holds these keys. A replica that missed a split counts too, because its store has
+//! acknowledged nothing in the new shard.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +12,8 @@ use crate::{
     wire::{RestoreLoss, RestoreReport},
 };
 
-/// The losses of a restore from these folders, ascending, with neighbours joined.
+/// Returns the key ranges that may lose writes in a restore from these data directories. The ranges are sorted, and
+/// adjacent ones are merged.
 pub(super) fn losses(reports: &[&RestoreReport]) -> Vec<RestoreLoss> {
     let held: BTreeMap<StoreId, HeldKeys> =
         reports.iter().map(|report| (report.store.id, HeldKeys::new(report))).collect();
@@ -24,7 +26,8 @@ pub(super) fn losses(reports: &[&RestoreReport]) -> Vec<RestoreLoss> {
         }
     }
     for range in gaps {
-        // No folder has the shard that was split off with these keys, so the replicas from before the split count.
+        // No data directory has the shard that was split off for this range, so count the replicas from before the
+        // split.
         let unsplit = reports.iter().flat_map(|report| &report.replicas).filter(|old| old.range.covers(&range));
         let Some(old) = unsplit.max_by_key(|old| (old.epoch.version, old.epoch.conf_ver)) else {
             losses.push(RestoreLoss { range, is_empty: true });
@@ -46,7 +49,7 @@ pub(super) fn losses(reports: &[&RestoreReport]) -> Vec<RestoreLoss> {
     losses
 }
 
-/// The ranges of one store's replicas, ascending. They never overlap.
+/// The key ranges of one store's replicas, sorted. They never overlap.
 struct HeldKeys<'a>(Vec<&'a KeyRange>);
 
 impl<'a> HeldKeys<'a> {
@@ -56,7 +59,7 @@ impl<'a> HeldKeys<'a> {
         HeldKeys(ranges)
     }
 
-    /// The first range that has some of these keys.
+    /// Returns the first held range that overlaps `range`.
     fn overlapping(&self, range: &KeyRange) -> Option<&'a KeyRange> {
         let first = self.0.partition_point(|held| !held.end.is_empty() && held.end <= range.start);
         self.0.get(first).copied().filter(|held| held.overlaps(range))

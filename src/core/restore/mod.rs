@@ -1,19 +1,22 @@
-//! Brings a whole cluster back from snapshots of its volumes, which were taken at different moments. Each folder has
-//! then forgotten votes and entries that it had promised, so no raft group may simply go on.
+//! Restores a whole cluster from volume snapshots that were taken at different times. Each data directory has then lost
+//! votes and entries that it had acknowledged, so no raft group may simply resume.
 //!
-//! 1. All nodes start with `restored = NAME`, and ask each other what their folders have ([`Wait`]). They run neither
-//!    their stores nor Prophet, and change nothing.
-//! 2. When every store waits or is given up, and an administrator has accepted each loss, the node with Prophet's latest
-//!    log decides on a plan. Each node saves it, and only then drops the memory and the refusal of [`crate::admission`].
-//! 3. That member goes on alone, with ids beyond all earlier ones (`prophet::survivor`). The others join again.
-//! 4. Replicas with a lower id take part in nothing, so every shard has lost its majority. `prophet::recovery` continues
-//!    each from its latest log.
+//! 1. All nodes start with `restored = NAME`, and ask each other what their data directories contain ([`Wait`]). They
+//!    run neither their stores nor Prophet, and modify nothing.
+//! 2. Once every store is waiting or given up, and an administrator has accepted every loss, the node with Prophet's
+//!    most up-to-date log decides on a plan. Each node persists the plan, and only then clears the fencing state of
+//!    [`crate::admission`].
+//! 3. The deciding member of Prophet continues alone, with ids beyond all earlier ones (`prophet::survivor`). The other
+//!    members rejoin.
+//! 4. Replicas with a lower id no longer participate, so every shard has lost its quorum. `prophet::recovery` recovers
+//!    each shard from its most up-to-date log.
 //!
 //! Invariants:
-//! - a restore has one plan: the deciding node follows from the set of given-up stores, on which all others agree first,
-//!   and no node takes a plan from a store that it has given up;
-//! - a plan is durable before it is told, and each later step follows from it after a crash;
-//! - a folder takes only a plan that names one of its own runs, so a copy from before the restore stays an old copy.
+//! - a restore has exactly one plan: the deciding node is determined by the set of given-up stores, on which all others
+//!   agree first, and no node accepts a plan from a store that it has given up;
+//! - a plan is durable before it is announced, and every later step can be derived from it after a crash;
+//! - a data directory accepts only a plan that lists one of its own incarnations, so a copy from before the restore is
+//!   still detected as stale.
 
 mod losses;
 mod wait;
@@ -26,29 +29,29 @@ use crate::{
     wire::{RestoreAnswer, RestorePlan, RestoreQuestion},
 };
 
-/// A folder's row about restores.
+/// A data directory's persisted record of cluster restores.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct RestoreRecord {
-    /// The names for which this folder does not wait.
+    /// The restore names that are already used. The node does not wait if it is started with one of them.
     pub used: Vec<String>,
-    /// The last restore in which it has taken part.
+    /// The plan of the last restore in which this data directory took part.
     pub plan: Option<RestorePlan>,
 }
 
-/// A node's part in restores.
+/// A node's state in the protocol that restores a cluster from volume snapshots.
 #[derive(Default)]
 pub struct Restore {
-    /// As the disk has it.
+    /// The restore record, as stored on disk.
     pub record: RestoreRecord,
-    /// Present while the node waits.
+    /// The state of the wait for a restore plan. `None` unless the node is waiting.
     pub wait: Option<Wait>,
-    /// Whether the folder had no replica from before its last restore left when the node started. So this start has
-    /// restored nothing, even if snapshots were put back.
+    /// Whether the last restore was already complete when the node started, meaning that no replica from before it was
+    /// left. If so, this start has restored nothing, even if volume snapshots were put back.
     pub was_over_at_start: bool,
 }
 
 impl Restore {
-    /// The answer of the store `own`.
+    /// Returns the response of the store `own` to another node's query about a restore.
     pub fn answer(&mut self, own: StoreId, RestoreQuestion { name, from }: RestoreQuestion) -> RestoreAnswer {
         match (&mut self.wait, &self.record.plan) {
             (Some(wait), _) if wait.name() == name => RestoreAnswer::Waiting(Box::new(wait.answer(from))),

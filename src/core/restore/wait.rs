@@ -1,5 +1,6 @@
-//! A node that waits for a restore. It asks all others in rounds, and judges each round by its own answers alone, since
-//! an administrator may stop a node meanwhile and give it another snapshot.
+//! The state of a node that waits for a restore plan. The node polls all other nodes in rounds, and evaluates each
+//! round using only that round's responses, because an administrator may stop a node in between and give it a different
+//! snapshot.
 
 use std::{
     cmp::Reverse,
@@ -15,45 +16,46 @@ use crate::{
     },
 };
 
-/// More ids than Prophet gives between two snapshots, or in a recovery between them.
+/// The number of ids that a restore skips. It exceeds what Prophet allocates between two volume snapshots, even with a
+/// recovery in between.
 const IDS_SKIPPED: u64 = 1 << 33;
-/// Callers that are remembered: as many as a cluster has stores.
+/// The maximum number of remembered callers, which matches the maximum number of stores in a cluster.
 const CALLERS_MAX: usize = 1024;
 
-/// The end of a wait.
+/// The result of waiting for a restore plan.
 #[derive(Debug, PartialEq)]
 pub enum Outcome {
-    /// The node saves this plan, and follows it.
+    /// The node must persist this plan and follow it.
     TakePart(Box<RestorePlan>),
-    /// The name was used without this folder, which starts as it would without the key.
+    /// The restore took place without this data directory. The node starts as if `restored` were not set.
     Missed,
 }
 
-/// See the module.
+/// The state of a node that polls its peers until a restore plan is decided.
 pub struct Wait {
     name: String,
     own: RestoreReport,
-    /// The incarnations that this folder has had.
+    /// All incarnations of this data directory.
     runs: Vec<Incarnation>,
-    /// The other nodes that have waited in the last round.
+    /// The reports of the other nodes that were waiting in the last round.
     others: BTreeMap<StoreId, RestoreReport>,
-    /// The stores that have run without this name in the last round; `None` before the first.
+    /// The stores that were running without this restore name in the last round. `None` before the first round.
     not_waiting: Option<BTreeSet<StoreId>>,
 }
 
 impl Wait {
-    /// Begins to wait with the folder that `own` describes, and that has had these `runs`.
+    /// Starts waiting for the restore `name`. `own` describes this data directory, and `runs` lists its incarnations.
     pub fn new(name: String, own: RestoreReport, runs: Vec<Incarnation>) -> Wait {
         assert!(runs.contains(&own.store.incarnation) && !own.store.id.is_none(), "only a registered folder waits");
         Wait { name, own, runs, others: BTreeMap::new(), not_waiting: None }
     }
 
-    /// The value of `restored`.
+    /// Returns the name of the restore, which is the value of the setting `restored`.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// The question of each round.
+    /// Returns the request to send to the other nodes in each round.
     pub fn question(&self) -> RestoreQuestion {
         RestoreQuestion { name: self.name.clone(), from: self.own.store.clone() }
     }
@@ -70,12 +72,13 @@ impl Wait {
         self.others.values().chain([&self.own])
     }
 
-    /// The stores that have been heard since the restore, at those addresses. The folders may have older ones.
+    /// Returns the stores that have been heard from since the restore, with their current addresses. The addresses in
+    /// the data directories may be stale.
     pub fn heard(&self) -> impl Iterator<Item = &StoreInfo> {
         self.reports().flat_map(|report| report.callers.iter().chain([&report.store]))
     }
 
-    /// The client addresses for the next round.
+    /// Returns the client addresses to poll in the next round.
     pub fn addresses(&self) -> BTreeSet<String> {
         let missing = self.missing();
         let others = self.heard().chain(&missing).filter(|store| store.client_address != self.own.store.client_address);
@@ -85,7 +88,7 @@ impl Wait {
             .collect()
     }
 
-    /// The newest that any folder knows, with each waiting store as it runs now.
+    /// Merges the newest cluster metadata from all reports. Each waiting store is described as it is running now.
     fn knowledge(&self) -> Knowledge {
         let mut known = Knowledge::default();
         for report in self.reports() {
@@ -96,21 +99,23 @@ impl Wait {
             if self.own.given_up.contains(&store.id) {
                 store.state = StoreState::Lost;
             } else if let Some(report) = self.reports().find(|report| report.store.id == store.id) {
-                // A newer snapshot may know a later incarnation, and would have Prophet refuse this one.
+                // Use the store's own report. A newer snapshot may know a later incarnation, which would make Prophet
+                // reject the running one.
                 *store = report.store.clone();
             }
         }
         known
     }
 
-    /// The waiting stores that are not gone.
+    /// Returns the reports of the waiting stores that were neither removed nor given up.
     fn participants(&self) -> Vec<&RestoreReport> {
         let gone: BTreeSet<_> =
             self.knowledge().stores.iter().filter(|store| store.state.is_gone()).map(|store| store.id).collect();
         self.reports().filter(|report| !gone.contains(&report.store.id)).collect()
     }
 
-    /// The stores that neither wait nor are gone.
+    /// Returns the stores that the restore still needs: those that are not waiting, and were neither removed nor given
+    /// up.
     pub fn missing(&self) -> Vec<StoreInfo> {
         let mut stores = self.knowledge().stores;
         stores.retain(|store| {
@@ -119,12 +124,13 @@ impl Wait {
         stores
     }
 
-    /// The stores that an administrator has given up for this restore.
+    /// Returns the stores that an administrator has given up for this restore.
     pub fn given_up(&self) -> Vec<StoreInfo> {
         self.knowledge().stores.into_iter().filter(|store| self.own.given_up.contains(&store.id)).collect()
     }
 
-    /// The keys that may lack writes from before the oldest snapshot. They are known only when no store is missing.
+    /// Returns the key ranges that may lack writes from before the oldest snapshot. The result is empty while any store
+    /// is missing, because the losses are not known yet.
     pub fn losses(&self) -> Vec<RestoreLoss> {
         if self.missing().is_empty() { losses(&self.participants()) } else { Vec::new() }
     }
@@ -133,7 +139,8 @@ impl Wait {
         self.not_waiting.as_ref().is_some_and(|stores| stores.contains(&store))
     }
 
-    /// The member with Prophet's latest log, whose node decides. Or the reason why no node may decide yet, with the remedy.
+    /// Returns the Prophet member with the most up-to-date log, whose node decides on the plan. If no node may decide
+    /// yet, the error explains why and what to do.
     fn survivor(&self) -> Result<&MemberInfo, String> {
         let missing = self.missing();
         if let Some(store) = missing.iter().find(|store| self.is_running(store.id)) {
@@ -162,20 +169,20 @@ impl Wait {
                 loss.range
             ));
         }
-        // A node that has not heard of that could still take another plan from such a store.
+        // A node that does not know yet which stores are given up could still accept a different plan from one of them.
         if let Some(report) = participants.iter().find(|report| report.given_up != self.own.given_up) {
             return Err(format!("{} has not heard yet which stores are given up", report.store.full_name()));
         }
         Ok(survivor)
     }
 
-    /// The reason why the node still waits, with the remedy.
+    /// Returns a message that explains why the node is still waiting, and what to do about it.
     pub fn why(&self) -> String {
         let why = self.survivor().map_or_else(|why| why, |survivor| format!("{} is about to decide", survivor.name));
         format!("the restore {:?} waits: {why}", self.name)
     }
 
-    /// Takes all answers of a round. `None` if the node goes on waiting.
+    /// Processes all responses of one round. Returns `None` if the node must keep waiting.
     pub fn step(&mut self, answers: Vec<RestoreAnswer>) -> Option<Outcome> {
         let mut not_waiting = BTreeSet::new();
         let mut used_by = Vec::new();
@@ -197,7 +204,8 @@ impl Wait {
             let takes_part = plan.knowledge.stores.iter().any(|store| is_own_run(store) && !store.state.is_gone());
             return Some(if takes_part { Outcome::TakePart(plan) } else { Outcome::Missed });
         }
-        // A store that no folder knows may have begun with the key a moment after the decision, and lack the plan.
+        // Trust "used" only from known stores. An unknown store may have been created with `restored` set just after
+        // the decision, and so lack the plan.
         if self.missing().iter().any(|store| used_by.contains(&store.id)) {
             return Some(Outcome::Missed);
         }
@@ -222,7 +230,8 @@ impl Wait {
     fn plan(&self, survivor: &MemberInfo) -> RestorePlan {
         let participants = self.participants();
         let mut knowledge = self.knowledge();
-        // Prophet may know splits and merges that no folder has, so only the replicas count.
+        // Derive the shards from the replicas alone, because Prophet may know of splits and merges that no data
+        // directory contains.
         knowledge.shards =
             newest(participants.iter().flat_map(|report| &report.replicas)).into_iter().cloned().collect();
         let replicas = knowledge.shards.iter().flat_map(|shard| &shard.peers).map(|peer| peer.replica.0);
@@ -235,13 +244,14 @@ impl Wait {
         RestorePlan { name: self.name.clone(), survivor, knowledge, losses: losses(&participants) }
     }
 
-    /// An administrator gives up the missing stores with these names or numbers, and perhaps accepts the losses that remain
-    /// then. After an error nothing has changed.
+    /// Handles an administrator's confirmation. Gives up the missing stores whose names or ids are in `without`, and
+    /// accepts the remaining losses if `accepts_loss` is set. Changes nothing on error.
     pub fn confirm(&mut self, without: &[String], accepts_loss: bool) -> Result<(), String> {
         if self.not_waiting.is_none() {
             return Err("this node has not asked the others yet; try again".into());
         }
-        // The caller has passed only the users of this snapshot.
+        // The caller was authenticated only against this snapshot's users, so refuse if a newer snapshot has different
+        // ones.
         let users =
             |report: &RestoreReport| report.knowledge.policy.clone().map(|policy| policy.users).unwrap_or_default();
         let newest = self.reports().max_by_key(|report| report.knowledge.stamp());
