@@ -1,4 +1,4 @@
-//! A view with changes on top, which reads its own writes.
+//! A write batch: uncommitted changes on top of a view. Reads through the batch see its own writes.
 
 use std::ops::Bound;
 
@@ -19,18 +19,18 @@ use super::{
 };
 use crate::{probe::probe, types::Order};
 
-/// When the changes of a batch must be durable.
+/// How soon the changes in a batch must be durable.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Urgency {
-    /// See [`Batch::skip_sync`].
+    /// The commit needs no sync, see [`Batch::skip_sync`].
     None,
-    /// See [`Batch::defer_sync`].
+    /// The commit needs a sync, but the state machine need not wait for it, see [`Batch::defer_sync`].
     Soon,
-    /// Before the machine takes another input.
+    /// The changes must be durable before the state machine takes another input.
     Now,
 }
 
-/// A state of a [`Batch`].
+/// A point to which a [`Batch`] can be rolled back.
 #[derive(Clone, Copy)]
 pub(crate) struct Savepoint {
     changes: usize,
@@ -38,28 +38,30 @@ pub(crate) struct Savepoint {
     urgency: Urgency,
 }
 
-/// Changes that are committed together. Its reads see them.
+/// A set of changes that is committed atomically. Reads through the batch see these changes.
 pub struct Batch {
     view: View,
     changes: AllChanges,
     bytes: u64,
     urgency: Urgency,
-    /// Bytes and urgency before the part under way, see [`Batch::begin_part`].
+    /// The values of `bytes` and `urgency` when the current undo scope began, or `None` outside a scope. See
+    /// [`Batch::begin_part`].
     before_part: Option<(u64, Urgency)>,
-    /// The places of the rows of that part, each with the change that it has replaced.
+    /// The undo log of the current scope: the table and index of each changed row, and the change that it replaced.
     undo: Vec<(Table, usize, Option<Option<Bytes>>)>,
-    /// The end of the command that is being applied.
+    /// The position in its raft entry at which the command being applied ends.
     command: Option<Source>,
-    /// See [`Batch::applies_part`].
+    /// The number of bytes of the current command that follow the part being applied, see [`Batch::applies_part`].
     later_bytes: u32,
-    /// Long rows, each with the end of the command that wrote it.
+    /// For each long row, the end position of the command that wrote it. The commit uses these hints to find the value
+    /// in its raft entry, so that the WAL stores it only once.
     hints: References,
-    /// As [`View::may_have_heads`], changes included.
+    /// False only if [`Table::Heads`] is empty in both the view and this batch, which lets reads skip that table.
     may_have_heads: bool,
 }
 
 impl Batch {
-    /// An empty batch on top of `view`.
+    /// Creates an empty batch on top of `view`.
     pub fn new(view: View) -> Batch {
         Batch {
             may_have_heads: view.may_have_heads(),
@@ -75,54 +77,56 @@ impl Batch {
         }
     }
 
-    /// The committed state, without the changes.
+    /// Returns the underlying view, which does not include the changes in this batch.
     pub fn view(&self) -> &View {
         &self.view
     }
 
-    /// The committed state, for another batch.
+    /// Discards the changes and returns the underlying view, so that another batch can reuse it.
     pub fn into_view(self) -> View {
         self.view
     }
 
-    /// Whether there are no changes.
+    /// Returns whether the batch contains no changes.
     pub fn is_empty(&self) -> bool {
         self.changes.is_empty()
     }
 
-    /// Bytes of keys and values that were put, and of keys that were deleted.
+    /// Returns the total size in bytes of the keys and values that were put, and of the keys that were deleted.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Whether the commit must sync. True unless [`Batch::skip_sync`] was called after the last change.
+    /// Returns whether the commit must sync. True unless [`Batch::skip_sync`] was called after the last change.
     pub fn must_sync(&self) -> bool {
         self.urgency > Urgency::None
     }
 
-    /// Whether the machine has to wait for the commit. True unless the last change was followed by
-    /// [`Batch::skip_sync`] or [`Batch::defer_sync`].
+    /// Returns whether the state machine must wait for the commit before it takes more input. True unless the last
+    /// change was followed by [`Batch::skip_sync`] or [`Batch::defer_sync`].
     pub fn must_wait(&self) -> bool {
         self.urgency == Urgency::Now
     }
 
-    /// Lets the machine go on while the changes made so far are synced. Only their acknowledgement has to wait.
+    /// Lets the state machine continue while the changes made so far are being synced. Only their acknowledgement waits
+    /// for the sync.
     pub fn defer_sync(&mut self) {
         self.urgency = Urgency::Soon;
     }
 
-    /// Lets the commit do without a sync. A power cut may lose the changes made so far: they follow from durable ones,
-    /// and are made again from them. They become durable with the next batch that is synced.
+    /// Lets the commit skip its sync. A power failure may then lose the changes made so far, so they must be
+    /// reproducible from durable data. They become durable with the next synced batch.
     pub fn skip_sync(&mut self) {
         self.urgency = Urgency::None;
     }
 
-    /// The value at `key`, changes included.
+    /// Returns the value at `key`, including the changes in this batch.
     pub fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         self.get_as(table, key)
     }
 
-    /// As [`Self::get`], without a read of a long value.
+    /// Looks up `key` like [`Self::get`], but does not read the value log: a value stored there is returned as a
+    /// summary.
     pub(crate) fn glimpse(&self, table: Table, key: &[u8]) -> Result<Option<Glimpse>, EngineError> {
         self.get_as(table, key)
     }
@@ -137,12 +141,12 @@ impl Batch {
         self.stored(table, key)
     }
 
-    /// See [`heads::joined`].
+    /// Returns the row combined with its newer header, or `None` if it has no such header. See [`heads::joined`].
     fn joined<T: Scanned>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
         if table == Table::Data { heads::joined(key, |table, key| self.stored(table, key)) } else { Ok(None) }
     }
 
-    /// The row as its table has it, without a newer head.
+    /// Returns the row as it is stored in its table, ignoring any newer header.
     #[inline]
     fn stored<T: Scanned>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
         match self.changes.get(&table).and_then(|changes| changes.get(key)) {
@@ -156,24 +160,27 @@ impl Batch {
         self.write(table, &key, Some(value));
     }
 
-    /// As [`Self::put`], for a row that does not exist. If it is removed before the next flush, redb never hears of it.
+    /// Writes a row that is known not to exist. If the row is deleted before the next flush, neither change reaches
+    /// redb.
     pub fn put_new(&mut self, table: Table, key: &[u8], value: Bytes) {
         self.change(table, Key::marked(key, self.view.has_value_log()), Some(value));
     }
 
-    /// The next rows come from a command in the entry with this [`log_key`](super::log_key), which has `behind` bytes
-    /// after the command. The journal does not repeat a value that it finds there.
+    /// Declares that the following writes come from a command in the raft entry with this [`log_key`](super::log_key),
+    /// and that `behind` bytes of the entry follow the command. The WAL then stores a reference to a value found in
+    /// that command, instead of a second copy.
     pub fn applies(&mut self, entry: [u8; 16], behind: usize) {
         self.command = self.view.has_value_log().then_some(Source { entry, behind: behind as u32 });
         self.later_bytes = 0;
     }
 
-    /// The next rows come from a part of that command which so many of its bytes follow, or a few more.
+    /// Declares that the following writes come from a part of the current command. `later_bytes` is the number of bytes
+    /// of the command after that part, and may be a slight underestimate.
     pub(crate) fn applies_part(&mut self, later_bytes: usize) {
         self.later_bytes = later_bytes as u32;
     }
 
-    /// Writes a row, or removes it.
+    /// Writes a row, or deletes it if `value` is `None`.
     pub(crate) fn write(&mut self, table: Table, key: &[u8], value: Option<Bytes>) {
         let is_long = table == Table::Data && value.as_ref().is_some_and(|value| value.len() >= ROW_BYTES_MIN);
         let place = self.change(table, Key::new(key), value);
@@ -182,8 +189,9 @@ impl Batch {
         }
     }
 
-    /// Writes a row of [`Table::Data`] whose last `value_bytes` are those of the present row. They are not written
-    /// again, but reads cost more until the next change of the row, such as [`Self::put_back`].
+    /// Writes a row of [`Table::Data`] in which only the header has changed: its last `value_bytes` bytes must equal
+    /// those of the current row. A long value is not rewritten, but reads cost more until the row next changes, for
+    /// example through [`Self::put_back`].
     pub fn put_head(&mut self, key: &[u8], row: Bytes, value_bytes: usize) {
         if value_bytes < heads::VALUE_BYTES_MIN.get() || !self.view.has_full_layout() {
             self.change(Table::Data, Key::new(key), Some(row));
@@ -195,11 +203,12 @@ impl Batch {
         self.may_have_heads = true;
     }
 
-    /// As [`Self::put_head`], for a head that may stay for good.
+    /// Writes a row in which only the header has changed, like [`Self::put_head`], for a header that may stay
+    /// indefinitely, such as a new TTL.
     pub fn put_lasting_head(&mut self, key: &[u8], row: Bytes, value_bytes: usize) {
         let stored = self.stored::<Glimpse>(Table::Data, key).ok().flatten();
-        // A snapshot brings the value under the new head. Replicas with either head can repair each other only if their
-        // pointers have all of it.
+        // A raft snapshot delivers the value under the new header, so replicas may store it under different headers.
+        // They can repair each other only if the whole header fits in the value pointer.
         let is_short = |row_bytes: usize| row_bytes <= value_bytes + START_BYTES;
         let are_short = is_short(row.len()) && stored.as_ref().is_some_and(|stored| is_short(stored.bytes()));
         if are_short && self.view.has_full_layout() && !is_same(stored, key, &row) {
@@ -210,7 +219,8 @@ impl Batch {
         }
     }
 
-    /// Writes a row of [`Table::Data`]. If it is the row from before [`Self::put_head`], only that head is removed.
+    /// Writes a row of [`Table::Data`]. If `row` equals the row from before [`Self::put_head`], only the newer header
+    /// is deleted, and the value is not rewritten.
     pub fn put_back(&mut self, key: &[u8], row: Bytes) {
         if self.may_have_head(key) && is_same(self.stored(Table::Data, key).ok().flatten(), key, &row) {
             self.change(Table::Heads, Key::new(key), None);
@@ -219,7 +229,8 @@ impl Batch {
         }
     }
 
-    /// True also after a failed read, since the removal of a missing head does no harm.
+    /// Returns whether `key` may have a row in [`Table::Heads`]. A failed read counts as true, since deleting a header
+    /// that does not exist is harmless.
     #[inline]
     fn may_have_head(&self, key: &[u8]) -> bool {
         self.may_have_heads && !matches!(self.stored::<Bytes>(Table::Heads, key), Ok(None))
@@ -230,7 +241,7 @@ impl Batch {
         self.write(table, &key, None);
     }
 
-    /// Gives the place of the row among the changes of its table.
+    /// Records a change, and returns the index of the row among the changes to its table.
     fn change(&mut self, table: Table, key: Key, value: Option<Bytes>) -> usize {
         if table == Table::Data && self.may_have_head(&key) {
             self.change(Table::Heads, Key::new(&key), None);
@@ -242,12 +253,13 @@ impl Batch {
         place
     }
 
-    /// The changes from here on can be taken back, and they alone count for [`Self::must_sync`] until their end.
+    /// Begins an undo scope, whose changes can be rolled back. Until the scope ends, [`Self::must_sync`] considers only
+    /// the changes made inside it.
     pub(crate) fn begin_part(&mut self) {
         self.before_part = Some((self.bytes, std::mem::replace(&mut self.urgency, Urgency::None)));
     }
 
-    /// Keeps the changes since [`Self::begin_part`], or takes them back.
+    /// Ends the undo scope opened by [`Self::begin_part`], and keeps or rolls back its changes.
     pub(crate) fn end_part(&mut self, is_kept: bool) {
         let (bytes, urgency) = self.before_part.take().expect("a part has begun");
         if is_kept {
@@ -257,13 +269,13 @@ impl Batch {
         self.roll_back(Savepoint { changes: 0, bytes, urgency });
     }
 
-    /// The present state of the part under way.
+    /// Returns a savepoint within the current undo scope.
     #[inline]
     pub(crate) fn savepoint(&self) -> Savepoint {
         Savepoint { changes: self.undo.len(), bytes: self.bytes, urgency: self.urgency }
     }
 
-    /// Takes back the changes since a [`Self::savepoint`] of the part under way.
+    /// Rolls back the changes made since `to`, which must be a [`Self::savepoint`] of the current undo scope.
     pub(crate) fn roll_back(&mut self, to: Savepoint) {
         (self.bytes, self.urgency) = (to.bytes, to.urgency);
         for (table, place, before) in self.undo.drain(to.changes..).rev() {
@@ -272,7 +284,8 @@ impl Batch {
         self.changes.retain(|_, changes| changes.len() > 0);
     }
 
-    /// The rows with `start <= key < end` (an empty `end` is no end), ascending, changes included.
+    /// Returns the rows with `start <= key < end` in ascending order, including the changes in this batch. An empty
+    /// `end` means unbounded.
     pub fn scan(
         &self,
         table: Table,
@@ -282,7 +295,7 @@ impl Batch {
         self.scan_as(table, start, end)
     }
 
-    /// As [`Self::scan`], without a read of a long value.
+    /// Scans like [`Self::scan`], but does not read the value log: values stored there are returned as summaries.
     pub(crate) fn scan_glimpses(
         &self,
         table: Table,
@@ -328,7 +341,7 @@ impl Batch {
         }))
     }
 
-    /// Adds the changes of `other`, which has the same view and changes other rows.
+    /// Merges the changes of `other` into this batch. Both batches must have the same view and change different rows.
     pub fn absorb(&mut self, other: Batch) {
         self.bytes += other.bytes;
         self.may_have_heads |= other.may_have_heads;
@@ -340,13 +353,13 @@ impl Batch {
         &self.changes
     }
 
-    /// The changes, and the hints for [references](super::wal::references).
+    /// Returns the changes, and the hints from which the WAL builds its [references](super::wal::references).
     pub(super) fn into_changes(self) -> (AllChanges, References) {
         (self.changes, self.hints)
     }
 }
 
-/// Whether the `stored` row of `key` is `row`.
+/// Returns whether the `stored` row of `key` equals `row`. A row in the value log is compared by length and hash.
 fn is_same(stored: Option<Glimpse>, key: &[u8], row: &Bytes) -> bool {
     match stored {
         Some(Glimpse::Whole(stored)) => stored == row,

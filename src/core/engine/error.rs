@@ -1,4 +1,4 @@
-//! The errors of an engine.
+//! Storage engine errors.
 
 use std::path::PathBuf;
 
@@ -10,60 +10,62 @@ use crate::{
     types::{ShardId, brief},
 };
 
-/// A failure of the disk or of the stored data. The node exits, unless it can repair what is damaged.
+/// A disk failure, or a problem with the stored data. The node exits unless it can repair the corruption.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum EngineError {
-    /// An error of redb or of the disk.
+    /// An error reported by redb or the disk.
     #[error("{0}")]
     Disk(String),
-    /// A page or the journal cannot be read as it was written. The node may replace its files.
+    /// A redb page or the WAL is corrupt or unreadable. The node may replace its files.
     #[error("{1}")]
     BadFile(ReadFault, BadRead),
-    /// Another version of MatrixKV wrote the file.
+    /// The file has a format version that this build cannot open.
     #[error("{path}: data format {found}; this build reads format {PLAIN_FORMAT} to {FORMAT_VERSION}. {}", remedy(*found))]
     Format {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// The file's version.
+        /// The format version found in the file.
         found: u64,
     },
     /// A row cannot be decoded.
     #[error("a row is damaged: {0}")]
     Damaged(String),
-    /// The long value of this key is damaged. The engine goes on, and [can repair it](super::Engine::repair).
+    /// The value of this key in the value log is corrupt. The engine keeps running, and [can repair the
+    /// value](super::Engine::repair).
     #[error("store.values: the value of \"{}\" is not what was written there: {DAMAGED}", brief(.0))]
     DamagedValue(Bytes),
-    /// A read that [may not wait](super::Patience::Fails) needs a row that is in no cache. The engine goes on.
+    /// A [non-blocking](super::Patience::Fails) read needs a row that is not cached. The engine keeps running.
     #[error("a row is not in memory")]
     Cold(Box<Miss>),
 }
 
-/// A read that has met a bad page.
+/// Details of a read that hit a corrupt or unreadable page.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{why}")]
 pub struct BadRead {
-    /// The error in words.
+    /// The error message.
     pub why: String,
-    /// Whether a block had only zeros.
+    /// Whether the corrupt block contained only zeros.
     pub is_zeroed: bool,
-    /// The shard whose turn has met the error, if one has.
+    /// The shard that was being processed when the read failed, if any.
     pub shard: Option<ShardId>,
 }
 
-/// The row at which a read would have waited for the disk.
+/// A cache miss: identifies the row for which a read would have blocked on the disk.
 #[derive(Debug, Clone)]
 pub struct Miss {
-    /// Its table.
+    /// The table that was being read.
     pub table: Table,
-    /// Its key. For a page of a scan it is the start of the range that is not read yet.
+    /// The key that was being read. If a scan missed a B-tree page, this is the start of the range that remains to be
+    /// scanned.
     pub key: Vec<u8>,
-    /// Whether its long value is cold, and not its page of the tree.
+    /// True if the miss was in the value log, false if it was on a B-tree page.
     pub is_value: bool,
-    /// The end of that range, if a scan has missed a page of the tree.
+    /// The end of the range that remains to be scanned, if a scan missed a B-tree page.
     pub scan_end: Option<Vec<u8>>,
 }
 
-/// The advice for an administrator whose folder has the format `found`.
+/// Returns advice for an administrator whose data directory has the unsupported format `found`.
 fn remedy(found: u64) -> &'static str {
     match found {
         old_layout::FORMAT => "A node of this build migrates the folder when it starts; stop all older nodes first",
@@ -84,7 +86,7 @@ impl EngineError {
         }
     }
 
-    /// An error of the disk, with its [`ReadFault`] if it has one.
+    /// Converts an I/O error, preserving its [`ReadFault`] if it has one.
     pub fn io(error: &std::io::Error) -> Self {
         match ReadFault::of(error) {
             Some(fault) => {
@@ -99,7 +101,7 @@ impl EngineError {
         Self::io(&ReadFault::WrongBytes.error(why.to_string()))
     }
 
-    /// This error of the disk with another text. Its kind stays.
+    /// Rewrites the message of a disk error with `text`, preserving the kind of error.
     pub(super) fn reworded(self, text: impl FnOnce(String) -> String) -> Self {
         match self {
             Self::Disk(why) => Self::Disk(text(why)),

@@ -1,11 +1,12 @@
-//! *Gaps* are ranges of [`Table::Data`] in which each row is *hollow*: it only remembers the write ids of a deleted key. A
-//! queue leaves such a row for each finished job, and a scan for its head would pass them all for ten minutes.
+//! Lets scans skip long stretches of deleted keys. A deleted key may leave a *hollow* row in [`Table::Data`], which
+//! only records its write ids. A *gap* is a key range that contains only hollow rows. A queue leaves such a row for
+//! every finished job, so without gaps a scan for the head of the queue would step over them all for ten minutes.
 //!
-//! A scan that has passed many reports them, and later scans seek past the gap. Gaps are in memory alone, and the rows
-//! stay where they are, so snapshots, splits, merges and expiry know nothing of them.
+//! A scan that steps over many hollow rows reports their range, and later scans seek past it. Gaps exist only in memory
+//! and the rows stay in place, so snapshots, splits, merges and expiry are unaffected.
 //!
-//! Invariant: the gaps of a view have only hollow rows in that view
-//! (test `scans_that_seek_past_gaps_miss_no_row`, check L).
+//! Invariant: the gaps of a view contain only hollow rows in that view (test `scans_that_seek_past_gaps_miss_no_row`,
+//! check L).
 
 use std::{
     ops::Bound,
@@ -25,30 +26,32 @@ use crate::{
     types::{KeyRange, Order},
 };
 
-/// A scan reports a gap after so many hollow rows. A seek costs about as much as they do.
+/// The number of consecutive hollow rows at which a scan reports a gap. A seek costs about as much as reading this
+/// many.
 const ROWS_MIN: Threshold<usize> = threshold!("gap-rows", 16);
-/// Gaps that an engine keeps, and reports that wait for the next view.
+/// Maximum number of gaps that an engine keeps, and of reports that wait to be applied to the next view.
 const GAPS_MAX: Threshold<usize> = threshold!("gaps", 1024);
 
-/// The first bytes of a shard's row with write ids, and without a value or a lock.
+/// The prefix of a hollow row: a shard's row that has write ids, but neither a value nor a lock.
 const HOLLOW: [u8; 2] = [2, 0];
 
 struct Gap {
     range: KeyRange,
-    /// The number of the report that has made it or has added to it.
+    /// The sequence number of the last report that created or extended this gap. The oldest gap is evicted first.
     report: u64,
 }
 
-/// A gap in a view with these flushed rows.
+/// A gap found by a scan, together with the flushed state of the view that the scan read.
 struct Report(KeyRange, Weak<Tables>);
 
-/// The gaps of one state. Cheap to clone.
+/// The known gaps (ranges that contain only deleted keys) as of one commit. Cheap to clone.
 #[derive(Clone, Default)]
 pub(super) struct Gaps {
-    /// Ascending, and without overlaps. None has an open end.
+    /// The gaps, sorted by key. They do not overlap, and none is unbounded.
     known: Arc<Vec<Arc<Gap>>>,
+    /// The number of reports applied so far.
     adopted: u64,
-    /// All states share them.
+    /// Gaps that scans have reported and that are not yet applied. All clones share this list.
     reports: Arc<Mutex<Vec<Report>>>,
 }
 
@@ -61,7 +64,7 @@ impl Gaps {
         !self.reports().is_empty()
     }
 
-    /// The places of the gaps that overlap `start..end`.
+    /// Returns the indices in `known` of the gaps that overlap `start..end`.
     fn places(&self, start: &[u8], end: &[u8]) -> std::ops::Range<usize> {
         let first = self.known.partition_point(|gap| *gap.range.end <= *start);
         first..first + self.known[first..].partition_point(|gap| end.is_empty() || *gap.range.start < *end)
@@ -71,7 +74,8 @@ impl Gaps {
         self.known[self.places(start, end)].iter().map(|gap| &gap.range)
     }
 
-    /// The parts of `start..end` outside the gaps, in `order`. Each is computed when the scan reaches it.
+    /// Returns the subranges of `start..end` that lie outside all gaps, in `order`. Each is computed only when the scan
+    /// reaches it.
     pub fn around<'a>(&'a self, order: Order, start: &'a [u8], end: &'a [u8]) -> impl Iterator<Item = [&'a [u8]; 2]> {
         let gaps = &self.known[self.places(start, end)];
         let mut parts = (0..=gaps.len()).map(move |nth| {
@@ -85,7 +89,7 @@ impl Gaps {
         })
     }
 
-    /// A batch is committed.
+    /// Updates the gaps for a committed batch, splitting them at every key that the batch makes visible.
     #[inline]
     pub fn follow(&mut self, changes: &AllChanges) {
         if self.known.is_empty() {
@@ -100,7 +104,7 @@ impl Gaps {
         }
     }
 
-    /// `key` is in no gap from now on.
+    /// Removes `key` from the gap that contains it, if any, by splitting that gap.
     fn cut_out(&mut self, key: &[u8]) {
         let place = self.known.partition_point(|gap| *gap.range.end <= *key);
         let Some(gap) = self.known.get(place).filter(|gap| gap.range.contains(key)).cloned() else { return };
@@ -111,6 +115,7 @@ impl Gaps {
         self.limit();
     }
 
+    /// Evicts the least recently reported gaps until at most [`GAPS_MAX`] remain.
     fn limit(&mut self) {
         while self.known.len() > GAPS_MAX.get() {
             let oldest = (0..self.known.len()).min_by_key(|place| self.known[*place].report).expect("there are some");
@@ -118,10 +123,12 @@ impl Gaps {
         }
     }
 
-    /// Takes the reports into the state that has these `tables` and `layers`.
+    /// Adds the reported gaps to the known ones. `tables` and `layers` are the current state, and keys written in
+    /// `layers` are excluded from the new gaps.
     pub fn adopt(&mut self, tables: &Arc<Tables>, layers: &[Arc<Layer>]) {
         let reports = std::mem::take(&mut *self.reports());
-        // After a flush the layers lack some of the changes since the view of the scan. The next scan reports again.
+        // Drop reports from before the last flush: the layers no longer contain every change made since the scan's
+        // view. The next scan will report the gap again.
         for Report(range, _) in reports.into_iter().filter(|report| report.1.as_ptr() == Arc::as_ptr(tables)) {
             let unknown = range.without(self.overlapping(&range.start, &range.end).cloned().collect());
             let places = self.places(&range.start, &range.end);
@@ -139,6 +146,7 @@ impl Gaps {
         }
     }
 
+    /// Removes from the gaps every key within `bounds` that a change in `layers` has made visible.
     fn cut_out_written(&mut self, layers: &[Arc<Layer>], bounds: (Bound<&[u8]>, Bound<&[u8]>)) {
         for table in [Table::Data, Table::Heads] {
             for (key, _) in layers.iter().filter_map(|layer| layer.get(&table)).flat_map(|rows| rows.range(bounds)) {
@@ -150,19 +158,21 @@ impl Gaps {
     }
 }
 
-/// Whether a read may find something at a key with this change.
+/// Returns whether this change may make its key visible to reads, that is, whether it writes a header or a row that is
+/// not hollow.
 fn may_show(table: Table, row: Option<&[u8]>) -> bool {
     row.is_some_and(|row| table == Table::Heads || !row.starts_with(&HOLLOW))
 }
 
-/// Follows a scan of [`View::around_gaps`](super::View::around_gaps), and reports the gaps that it finds. It must hear of each row.
+/// Observes a scan over [`View::around_gaps`](super::View::around_gaps), and reports long stretches of deleted keys as
+/// new gaps. The scan must pass it every row.
 pub(crate) struct GapFinder<'a> {
     gaps: &'a Gaps,
     tables: &'a Arc<Tables>,
     order: Order,
-    /// The position behind the last row that was not hollow, or that at which the scan began.
+    /// The scan position just past the last row that was not hollow, or the position at which the scan began.
     from: Vec<u8>,
-    /// The first and the last hollow key since then, and their number.
+    /// The first hollow key seen since `from`. `last` is the latest one, and `rows` is their count.
     first: Vec<u8>,
     last: Vec<u8>,
     rows: usize,
@@ -174,7 +184,7 @@ impl<'a> GapFinder<'a> {
         GapFinder { gaps, tables, order, from, first: Vec::new(), last: Vec::new(), rows: 0 }
     }
 
-    /// The scan has met the row of `key`.
+    /// Records that the scan has read the row of `key`. `is_hollow` means that the row has neither a value nor a lock.
     #[inline]
     pub fn meet(&mut self, key: &[u8], is_hollow: bool) {
         if is_hollow {
@@ -192,8 +202,8 @@ impl<'a> GapFinder<'a> {
         }
     }
 
-    /// The gap takes in those that the scan has skipped on its way, but no keys beyond them: a queue's new jobs would
-    /// cut it there again and again.
+    /// Reports the current stretch of hollow rows as a gap, if it is long enough. The gap also covers the known gaps
+    /// that the scan skipped on the way, but no keys beyond them: new jobs of a queue would keep splitting it there.
     #[inline]
     fn report(&mut self) {
         if std::mem::take(&mut self.rows) < ROWS_MIN.get() {
@@ -220,7 +230,7 @@ impl<'a> GapFinder<'a> {
         }
     }
 
-    /// The scan ends.
+    /// Ends the scan, and reports the final stretch of hollow rows if it is long enough.
     pub fn finish(mut self) {
         self.report();
     }

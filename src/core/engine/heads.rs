@@ -1,30 +1,34 @@
-//! A lock or a new TTL changes the head of a row, and leaves its value alone. A long row then stays as it is, and its new
-//! head goes to [`Table::Heads`] under the same key. Reads join the two, so only the engine knows of this.
+//! Updates the header of a long row without rewriting its value. Taking a lock or setting a TTL changes only the
+//! header, so the row stays as it is and the new header is stored in [`Table::Heads`] under the same key. Reads combine
+//! the two, so the split is invisible outside the engine.
 //!
 //! ```text
-//! format 13, for locks     length of the value, head
-//! format 15                length of the value with HAS_HASH, hash of the joined row, head
+//! format 13, for locks     length of the value, header
+//! format 15                length of the value with HAS_HASH, hash of the combined row, header
 //! ```
 //!
-//! The head of a TTL *lasts*, so it has the hash: a write, a sweep or a scan for keys then reads no value, as without it.
+//! A header written for a TTL is *lasting*: it may stay indefinitely. It includes the hash of the combined row, so that
+//! writes, sweeps and key-only scans still need not read the value.
 //!
-//! Invariant: a row in `heads` has a row in `data`, and is removed by the batch that changes that row
-//! (test `rows_read_as_they_were_written_over_flushes_and_starts`).
+//! Invariant: every row in `heads` has a row in `data`, and is deleted by any batch that changes that row (test
+//! `rows_read_as_they_were_written_over_flushes_and_starts`).
 
 use bytes::Bytes;
 
 use super::{EngineError, Outline, Table, tree::flushed::Scanned};
 use crate::threshold::{Threshold, threshold};
 
-/// A shorter value is written again, which costs less than a second row.
+/// Minimum value size for which a changed header is stored separately. Rewriting a shorter value costs less than a
+/// second row.
 pub(super) const VALUE_BYTES_MIN: Threshold<usize> = threshold!("head-value-bytes", 128);
-/// The same for a head that lasts. Heads are not deferred, so each may cost a page of the tree.
+/// Minimum value size for which a long-lived header, such as a new TTL, is stored separately. Headers bypass the sorted
+/// runs, so each may dirty its own B-tree page.
 pub(crate) const LASTING_VALUE_BYTES_MIN: Threshold<usize> = threshold!("lasting-head-value-bytes", 2048);
 
-/// Set in the length of the value if a hash follows.
+/// Flag set in the encoded value length if a hash follows it.
 const HAS_HASH: u32 = 1 << 31;
 
-/// A row of [`Table::Heads`].
+/// A decoded row of [`Table::Heads`]: a header that supersedes the one stored with the value.
 pub(super) struct NewHead<'a> {
     value_bytes: usize,
     hash: Option<u64>,
@@ -32,7 +36,7 @@ pub(super) struct NewHead<'a> {
 }
 
 impl NewHead<'_> {
-    /// The head of `row`, which ends in a value of `value_bytes`.
+    /// Encodes the header of `row` for [`Table::Heads`]. The header is everything but the last `value_bytes` bytes.
     pub fn split_off(row: &[u8], value_bytes: usize, hash: u64) -> Bytes {
         let length = value_bytes as u32 | HAS_HASH;
         [&length.to_le_bytes()[..], &hash.to_le_bytes(), &row[..row.len() - value_bytes]].concat().into()
@@ -49,18 +53,21 @@ impl NewHead<'_> {
         Some(NewHead { value_bytes, hash: Some(u64::from_le_bytes(*hash)), head })
     }
 
-    /// That of the joined row, with zeros for the first bytes of the value. `None` before format 15.
+    /// Returns the summary of the combined row, with zeros in place of the first bytes of the value. Returns `None` for
+    /// a header written before format 15, which has no hash.
     pub fn outline(&self) -> Option<Outline> {
         let start = std::array::from_fn(|at| self.head.get(at).copied().unwrap_or(0));
         Some(Outline { start, bytes: self.head.len() + self.value_bytes, hash: self.hash? })
     }
 
+    /// Returns this header followed by the value at the end of `row`, or `None` if `row` is too short.
     fn join(&self, row: &[u8]) -> Option<Bytes> {
         Some([self.head, &row[row.len().checked_sub(self.value_bytes)?..]].concat().into())
     }
 }
 
-/// The row of `key` with its newer head; `None` if it has no such head. `stored` reads a row as its table has it.
+/// Returns the row of `key` combined with its newer header, or `None` if it has no such header. `stored` reads a raw
+/// row from a table.
 pub(super) fn joined<T: Scanned>(
     key: &[u8],
     stored: impl Fn(Table, &[u8]) -> Result<Option<Bytes>, EngineError>,

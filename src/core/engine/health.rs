@@ -1,4 +1,4 @@
-//! What an engine has learnt about its disk. All its parts share this, on any thread.
+//! Tracks disk errors, cache misses and corrupt values. All components of an engine share this state across threads.
 
 use std::{
     collections::BTreeMap,
@@ -13,45 +13,49 @@ use bytes::Bytes;
 
 use super::{EngineError, value_log::pointer::ValuePointer};
 
-/// A flush prefetches so many times after a miss, since its small tables are mostly cached.
+/// The number of times that a flush prefetches after a cache miss. Once is not enough, because the flush also writes
+/// small tables that are mostly cached.
 const MISS_MEMORY: u64 = 32;
 
-/// The first error of a disk, and what reads have met on it.
+/// The first disk error of an engine, and what its reads have observed: cache misses, deleted rows and corrupt values.
 #[derive(Debug, Default)]
 pub struct Health {
-    /// The first error. redb swallows errors when it closes a file or writes pages early, so each commit checks this.
+    /// The first disk error. redb swallows errors when it closes a file or writes pages early, so every commit checks
+    /// this field.
     error: OnceLock<EngineError>,
-    /// Counts down from the last read of a page that was in no cache, see [`Health::take_has_missed`].
+    /// A countdown that is reset on every page cache miss, see [`Health::take_has_missed`].
     missed: AtomicU64,
-    /// Removed rows that scans have passed over, since they were last flushed for that reason.
+    /// The number of deleted rows that scans have skipped since this count last triggered a flush.
     pub passed_removals: AtomicU64,
     pub damage: DamageList,
 }
 
 impl Health {
-    /// The first error.
+    /// Returns the first disk error, if there was one.
     pub fn error(&self) -> Option<&EngineError> {
         self.error.get()
     }
 
-    /// A page of redb was in no cache.
+    /// Records that a redb page was not cached.
     pub fn note_miss(&self) {
         self.missed.store(MISS_MEMORY, Ordering::Relaxed);
     }
 
-    /// Whether a page was missed lately: since one of the last few calls.
+    /// Returns whether a page cache miss occurred recently, that is, within the last [`MISS_MEMORY`] calls of this
+    /// method.
     pub fn take_has_missed(&self) -> bool {
         self.missed.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok()
     }
 
-    /// Fails with the first error, if there was one.
+    /// Fails with the first disk error, if there was one.
     pub fn check(&self) -> Result<(), EngineError> {
         self.error().cloned().map_or(Ok(()), Err)
     }
 
-    /// Keeps `error` if it is the first.
+    /// Records `error`, unless an earlier error is already recorded.
     pub fn keep(&self, error: EngineError) {
-        // Only a bad file keeps its kind: a damaged row or value would be taken for an error that can be outlived.
+        // Turn everything but a bad file into a disk error: callers would mistake a corrupt row or value for a
+        // recoverable error.
         self.error.get_or_init(|| match error {
             EngineError::BadFile(..) => error,
             other => EngineError::Disk(other.to_string()),
@@ -59,13 +63,15 @@ impl Health {
     }
 }
 
-/// Values on the list. Further ones fail as well, and are listed when they are read again.
+/// Maximum number of corrupt values that an engine tracks. Reads of further corrupt values still fail, and those values
+/// are tracked when they are read again and the list has room.
 pub const DAMAGED_VALUES_MAX: usize = 1 << 16;
 
-/// The damaged values of a file by their offsets, with their keys.
+/// The known corrupt values in a value log, indexed by file offset, each with its key and pointer.
 #[derive(Debug, Default)]
 pub struct DamageList {
     values: Mutex<BTreeMap<u64, (Bytes, ValuePointer)>>,
+    /// Set when a value is added to the list, and cleared when the node polls for new corruption.
     pub has_news: AtomicBool,
 }
 

@@ -1,4 +1,4 @@
-//! The key of a changed row in memory.
+//! The in-memory key of a changed row.
 
 use std::{
     borrow::Borrow,
@@ -9,17 +9,17 @@ use std::{
 
 use crate::types::SortKey;
 
-/// The end of a scan; an empty key is no end.
+/// Converts the exclusive end key of a scan to a bound. An empty key means unbounded.
 pub(super) fn end_of(end: &[u8]) -> Bound<&[u8]> {
     if end.is_empty() { Bound::Unbounded } else { Bound::Excluded(end) }
 }
 
-/// Ordered as its bytes are.
+/// The key of a changed row. Only its bytes count for ordering, equality and hashing.
 #[derive(Clone, Debug)]
 pub struct Key {
     bytes: SortKey,
-    /// Whether there was no such row before the first of these changes, see [`super::Batch::put_new`]. A map keeps
-    /// the key of its first insertion, and so this flag.
+    /// Whether the row did not exist before its first unflushed change, see [`super::Batch::put_new`]. A map keeps the
+    /// key of the first insertion, so later changes to the row preserve this flag.
     pub is_new: bool,
 }
 
@@ -28,7 +28,7 @@ impl Key {
         Key { bytes: SortKey::new(bytes), is_new: false }
     }
 
-    /// The key of a row that is not there yet, if `is_new`.
+    /// Creates a key with the given `is_new` flag, which states that the row does not exist yet.
     pub fn marked(bytes: &[u8], is_new: bool) -> Key {
         Key { bytes: SortKey::new(bytes), is_new }
     }

@@ -1,22 +1,26 @@
-//! Storage. This is the only module that uses redb. An [`Engine`] is one file of ordered tables. State machines read it
-//! through a [`View`] and change it through a [`Batch`]. The driver commits one batch in a turn: a record in the
-//! [write-ahead log](wal), at most one sync, and then its rows are in the [`memtable`]. When a segment of the log is
-//! full, a flush writes them to the [`tree`] and to the [`value_log`], beside later commits. [`reclaim`] gives space
-//! back, and [`repair`] deals with damage. None of these parts locks another one: only [`handle`] joins them.
+//! The storage engine, and the only module that uses redb. An [`Engine`] is one file of ordered tables. State machines
+//! read it through a [`View`] and change it through a [`Batch`].
+//!
+//! The driver commits one batch per turn. A commit appends a record to the [write-ahead log](wal) (WAL), syncs at most
+//! once, and adds the rows to the [`memtable`]. When a WAL segment is full, a flush writes its rows to the [`tree`] and
+//! the [`value_log`], concurrently with later commits. [`reclaim`] returns unused space to the file system, and
+//! [`repair`] handles corruption. These components never lock each other: only [`handle`] coordinates them.
 //!
 //! Invariants:
-//! - a power cut leaves a batch complete or absent. A batch that may be lost becomes durable with the next one that
-//!   must not (test `a_commit_is_atomic_and_durable`);
-//! - an open engine shows durable data only, except for its own batches that may be lost or are staged
+//! - a power failure leaves a batch either complete or absent. An unsynced batch becomes durable with the next synced
+//!   one (test `a_commit_is_atomic_and_durable`);
+//! - an open engine exposes only durable data, except for batches that it has itself staged or committed without a sync
 //!   (test `a_power_cut_after_an_error_and_a_restart_loses_nothing`);
-//! - a view never changes, and shows the state right after a commit (test `a_commit_is_atomic_and_durable`);
-//! - a damaged block or value is noticed when it is read (test `what_was_written_is_read_and_a_flipped_bit_is_noticed`,
-//!   test `long_values_that_are_damaged_or_missing_are_noticed`);
-//! - a redb file appears under its name when it is complete, after its journal
-//!   (test `an_engine_that_died_while_it_made_its_file_opens_again`).
+//! - a view is immutable, and shows the state immediately after a commit (test `a_commit_is_atomic_and_durable`);
+//! - a corrupt block or value is detected when it is read (test
+//!   `what_was_written_is_read_and_a_flipped_bit_is_noticed`, test
+//!   `long_values_that_are_damaged_or_missing_are_noticed`);
+//! - a redb file gets its final name only once it is complete and its WAL exists (test
+//!   `an_engine_that_died_while_it_made_its_file_opens_again`).
 //!
-//! A failed sync ends the node, and the next start may read pages from the cache that never reached the disk. That is
-//! safe because redb writes and syncs its header whenever it opens a file. Check this again when redb is upgraded.
+//! After a failed sync the node exits, and the next process may read pages from the page cache that never reached the
+//! disk. This is safe because redb writes and syncs its header whenever it opens a file. Check this again when
+//! upgrading redb.
 
 mod batch;
 mod error;
@@ -63,39 +67,44 @@ pub use view::{View, rows_scanned};
 
 use self::tree::files::CACHE_BYTES;
 
-/// The format of a store's file. It has the *full* layout: a value log, a table of heads, and an index of the rows with
-/// locks and TTLs. The engine also opens the formats between [`PLAIN_FORMAT`] and this one, which lack some of these
-/// parts until [`Engine::raise_format`] adds them.
+/// The format version of a store's file, which has the *full* layout: a value log, a table of row headers, and an index
+/// of the rows with locks and TTLs. The engine also opens the formats between [`PLAIN_FORMAT`] and this one, which lack
+/// some of these parts until [`Engine::raise_format`] adds them.
 pub const FORMAT_VERSION: u64 = 15;
 
-/// The format of Prophet's file and of every new file. It has the *plain* layout: all rows are in redb's tables.
+/// The format version of Prophet's file and of every new file. These have the *plain* layout, in which all rows are
+/// stored in redb's tables.
 const PLAIN_FORMAT: u64 = 11;
 
-/// Bytes of a segment of the journal, unless another number is asked for.
+/// The default size of a WAL segment, in bytes.
 const SEGMENT_BYTES: usize = 1 << 20;
 
-/// Rows for one flush, unless another number is asked for.
+/// The default limit on the number of rows in one flush.
 const SEGMENT_ROWS: usize = 2048;
 
-/// Sizes of an engine.
+/// Cache sizes and flush limits with which an engine is opened.
 #[derive(Clone, Copy, Debug)]
 pub struct Sizes {
-    /// Bytes of redb's page caches: that of the file, and that of its copy during a [rewrite](tree::rewrite).
+    /// Total size in bytes of redb's page caches: one for the data file, and one for its copy during a
+    /// [rewrite](tree::rewrite).
     pub cache_bytes: usize,
-    /// Bytes of a segment of the journal. The file of a journal keeps its length, so a later increase has no effect.
+    /// Size of a WAL segment in bytes. The WAL file keeps the length that it was created with, so increasing this later
+    /// has no effect.
     pub segment_bytes: usize,
-    /// Rows that wait in memory for one flush at most. Each may change another page of redb, so this limits the space
-    /// that a flush needs on the disk. In format 12 a user's key counts as half a row.
+    /// Maximum number of rows that the memtable accumulates for one flush. Each row may dirty a different redb page, so
+    /// this bounds the disk space that a flush needs. With a value log, a user key counts as half a row.
     pub segment_rows: usize,
-    /// Bytes of the runs whose rows wait in memory for their turn in the B-tree. More of them save writes.
+    /// Memory budget in bytes for the sorted runs, whose rows are flushed but not yet merged into the B-tree. A larger
+    /// budget reduces write amplification.
     pub deferred_bytes: usize,
-    /// Whether a start writes the journal's batches to redb at once, however long that takes. It then writes no more
-    /// pages than two segments have rows.
+    /// Whether opening the engine immediately writes the batches in the WAL to redb, however long that takes. The
+    /// checkpoint then writes at most as many pages as two segments have rows.
     pub must_checkpoint: bool,
 }
 
 impl Sizes {
-    /// A rewrite writes rows in the order of their keys, and needs few pages again.
+    /// Returns the cache size for the copy made by a rewrite. A small cache suffices, because a rewrite inserts rows in
+    /// key order and rarely revisits a page.
     fn copy_cache_bytes(&self) -> usize {
         self.cache_bytes / 16
     }
@@ -117,14 +126,14 @@ impl Default for Sizes {
     }
 }
 
-/// Who should wait for the next part of a flush.
+/// How far a flush lags behind the commits, which determines what the store throttles.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FlushLag {
-    /// Nobody.
+    /// The flush is keeping up, or none is pending. Nothing is throttled.
     #[default]
     None,
-    /// New writes.
+    /// The flush is behind, so leaders delay new writes.
     Late,
-    /// The entries of other leaders too.
+    /// The flush is far behind, so followers also delay appends from leaders on other nodes.
     Overdue,
 }

@@ -1,4 +1,4 @@
-//! The three counters of an engine.
+//! Newtypes for the engine's three counters.
 
 macro_rules! numbers {
     ($($(#[$doc:meta])* $name:ident,)*) => {$(
@@ -17,13 +17,14 @@ macro_rules! numbers {
 numbers! {
     /// The sequence number of a batch in the write-ahead log.
     BatchNumber,
-    /// The number of a flush. Runs and extents record it, so it goes on after a start.
+    /// The sequence number of a flush. Runs and extents persist it, so numbering continues after a restart.
     FlushNumber,
-    /// The number of a state of the tree that a view can have. It begins anew at each start.
+    /// The version number of the flushed state that a view reads. It is not persisted, and restarts from zero when the
+    /// engine is opened.
     StateNumber,
 }
 
 impl FlushNumber {
-    /// Later than every flush.
+    /// A number greater than that of any real flush.
     pub const MAX: FlushNumber = FlushNumber(u64::MAX);
 }

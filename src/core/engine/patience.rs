@@ -1,5 +1,5 @@
-//! Whether a read may wait for the disk. One task drives all shards of a store, so its reads of users' rows fail with
-//! [`EngineError::Cold`] instead, and another thread [prefetches](super::Prefetcher) the rows.
+//! Controls whether a read may block on the disk. A single task drives all shards of a store, so its reads of user rows
+//! fail with [`EngineError::Cold`] instead of blocking, and another thread [prefetches](super::Prefetcher) the rows.
 
 use std::cell::Cell;
 
@@ -8,19 +8,19 @@ use crate::invariant::invariant;
 
 thread_local!(static PATIENCE: Cell<Patience> = const { Cell::new(Patience::Waits) });
 
-/// What a read of a user's row does if the row is in no cache. A read of the raft log can fail too. The other tables
-/// are small, and their reads always wait.
+/// What a read does when a user row is not cached. Reads of the raft log can be non-blocking too. The other tables are
+/// small, so their reads always block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Patience {
-    /// It waits for the disk. That is the default.
+    /// The read blocks on the disk. This is the default.
     Waits,
-    /// It fails with [`EngineError::Cold`], and changes nothing.
+    /// The read fails with [`EngineError::Cold`] and has no other effect.
     Fails,
-    /// It waits, and that fails a simulated run: its caller should have chosen one of the others.
+    /// The read blocks, but fails the run in the simulator: the caller should have chosen one of the other modes.
     Undecided,
 }
 
-/// Restores the earlier patience, also after a panic.
+/// A guard that restores the previous blocking mode when dropped, even after a panic.
 struct Restore(Patience);
 
 impl Drop for Restore {
@@ -31,14 +31,14 @@ impl Drop for Restore {
 }
 
 impl Patience {
-    /// Runs `work`, whose reads on this thread have this patience.
+    /// Runs `work` with this blocking mode for all reads on the current thread.
     #[inline]
     pub fn run<T>(self, work: impl FnOnce() -> T) -> T {
         let _restore = Restore(PATIENCE.replace(self));
         work()
     }
 
-    /// That of a read of `table` on this thread.
+    /// Returns the blocking mode that applies to a read of `table` on the current thread.
     #[inline]
     pub(super) fn of(table: Table) -> Patience {
         match (table, PATIENCE.get()) {
@@ -49,7 +49,7 @@ impl Patience {
         }
     }
 
-    /// A read has met this cold row. Fails unless the read is to wait for it.
+    /// Handles a cache miss. Returns `Ok` if the read may block on the disk, and [`EngineError::Cold`] otherwise.
     #[cold]
     pub(super) fn admit_wait(miss: Miss) -> Result<(), EngineError> {
         let patience = Patience::of(miss.table);

@@ -1,4 +1,4 @@
-//! Brings rows into the caches, so that a read which [may not wait](super::Patience) finds them there.
+//! Loads rows into the caches, so that a later [non-blocking](super::Patience) read finds them there.
 
 use std::sync::Arc;
 
@@ -11,25 +11,26 @@ use super::{
 };
 use crate::types::Order;
 
-/// Long values whose reads are under way at once.
+/// Maximum number of value log reads that are in flight together.
 const VALUES_AT_ONCE: usize = 64;
-/// Bytes of long values that one prefetch of keys reads, and one value more.
+/// Limit on the bytes that one prefetch of keys reads from the value log. The last value may exceed it.
 const VALUE_BYTES_MAX: usize = 2 << 20;
 
-/// Rows that begin with at most this byte have a version and a TTL at most, which mostly fit into their pointer.
+/// The highest first byte of a row whose header holds only a version and possibly a TTL. Such a header usually fits in
+/// the value pointer.
 const SHORT_HEAD_MAX: u8 = 1;
 
-/// The part of a row that its reader needs.
+/// How much of a row a prefetch must load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Depth {
-    /// A long value is read only if the head of its row is longer than the part in the tree.
+    /// Only the row's header. The value log is read only if the header is longer than the prefix kept in the B-tree.
     Head,
-    /// All of it.
+    /// The whole row, including its value.
     Value,
 }
 
-/// The flushed rows of a view. It holds no layer of the memtable, so any number of them slows no other read down. Its
-/// methods wait for the disk, and keep nothing of what they read.
+/// Loads the flushed rows of a view into the caches. Its methods block on the disk and discard what they read. A
+/// prefetcher holds no memtable layer, so any number of them can exist without slowing other reads.
 #[derive(Clone)]
 pub struct Prefetcher(Arc<Tables>);
 
@@ -38,7 +39,8 @@ impl Prefetcher {
         Prefetcher(tables)
     }
 
-    /// Reads the rows of these keys, side by side. Of many long values it reads those of the first keys.
+    /// Prefetches the rows of the `wanted` keys concurrently. If their long values exceed a size limit, only those of
+    /// the first keys are read.
     pub fn keys(&self, table: Table, wanted: &[(&[u8], Depth)]) -> Result<(), EngineError> {
         let mut keys: Vec<_> = wanted.iter().map(|(key, _)| *key).collect();
         keys.sort_unstable();
@@ -46,10 +48,10 @@ impl Prefetcher {
         if table != Table::Stage && self.0.heads > Some(0) {
             self.0.in_tree(Table::Heads).prefetch(keys.clone())?;
         }
-        // A row with a newer head is read whole.
+        // A row with a newer header is read in full, so prefetch its data row too.
         let table = if table == Table::Heads { Table::Data } else { table };
         keys.retain(|key| table != Table::Data || self.0.deferred.find(&Key::new(key)).is_none());
-        // The lookup below is the cheapest way to a single leaf.
+        // A single key needs no batched prefetch: the lookup below is the cheapest way to load one leaf.
         if keys.len() > 1 {
             self.0.in_tree(table).prefetch(keys)?;
         }
@@ -64,8 +66,8 @@ impl Prefetcher {
         self.values(&pointers)
     }
 
-    /// Reads the first rows with `start <= key < end`: one more than `rows_max` rows, or than `bytes_max` bytes of
-    /// keys, and of values if they are wanted.
+    /// Prefetches the first rows with `start <= key < end`. `limits` is a row count and a byte count, and the prefetch
+    /// stops one row past either. Keys always count as bytes, and values do if `depth` includes them.
     pub fn range(
         &self,
         table: Table,
@@ -76,7 +78,7 @@ impl Prefetcher {
         self.range_in(Order::Ascending, table, range, limits, depth)
     }
 
-    /// As [`Self::range`], for a scan in either order.
+    /// Prefetches a range like [`Self::range`], for a scan in the given `order`.
     pub fn range_in(
         &self,
         order: Order,
@@ -110,7 +112,8 @@ impl Prefetcher {
         self.values(&pointers)
     }
 
-    /// Reads what [`View::flagged_keys`](super::View::flagged_keys) does, and the heads of the rows that it finds.
+    /// Prefetches the pages that [`View::flagged_keys`](super::View::flagged_keys) reads for this range, and the
+    /// headers of the rows that it finds.
     pub fn flagged(&self, (start, end): (&[u8], &[u8]), rows_max: usize) -> Result<(), EngineError> {
         if !end.is_empty() && start >= end {
             return Ok(());

@@ -1,42 +1,43 @@
-//! The tables. Their [keys](super::table_keys) are compared as bytes.
+//! The engine's tables. Their [keys](super::table_keys) are compared bytewise.
 
 use redb::TableDefinition;
 
-/// A table. `Log` and `Hard` belong to the raft log, the others to the data. The journal stores a table's position in
-/// this list, so new ones come last.
+/// Identifies a table. `Log` and `Hard` belong to the raft log, and the others to the data. The WAL stores a table by
+/// its position in this enum, so new variants must come last.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, strum::VariantArray)]
 pub enum Table {
-    /// Raft entries, by [`log_key`](super::log_key).
+    /// Raft log entries, keyed by [`log_key`](super::log_key).
     Log,
-    /// Term, vote and commit of each group, by [`group_key`](super::group_key).
+    /// The raft hard state (term, vote and commit index) of each group, keyed by [`group_key`](super::group_key).
     Hard,
-    /// Applied index, membership and the machine's own row of each group, by [`group_key`](super::group_key).
+    /// The applied index, membership and state machine metadata of each group, keyed by
+    /// [`group_key`](super::group_key).
     Group,
-    /// The lowest replica id of a shard that may still be created, by [`group_key`](super::group_key).
+    /// The lowest replica id that may still be created for each shard, keyed by [`group_key`](super::group_key).
     Tombstone,
-    /// Ranges of destroyed replicas whose rows are still to be removed, by shard and replica.
+    /// Key ranges of destroyed replicas whose rows are yet to be deleted, keyed by shard and replica.
     Garbage,
-    /// Staged rows of incoming snapshots, by [`stage_key`](super::stage_key).
+    /// Staged rows of incoming raft snapshots, keyed by [`stage_key`](super::stage_key).
     Stage,
-    /// Snapshots that are being installed, by [`group_key`](super::group_key).
+    /// Raft snapshots that are being installed, keyed by [`group_key`](super::group_key).
     Install,
-    /// The users' keys (in the store's engine), metadata rows (in Prophet's).
+    /// User keys in a store's engine, or cluster metadata in Prophet's.
     Data,
-    /// The node's own records: format, identity, addresses.
+    /// The node's own records, such as the format version, its identity and peer addresses.
     Meta,
-    /// The newer heads of long rows of `Data`, in format 13. Only the engine uses it, see `engine::heads`.
+    /// Updated headers of long rows in `Data`, in the full layout. Internal to the engine, see `engine::heads`.
     #[doc(hidden)]
     Heads,
 }
 
 impl Table {
-    /// All tables that callers use. Every format has them.
+    /// All tables that callers outside the engine use. They exist in every format.
     pub const ALL: &[Table] = Self::JOURNALED.split_at(Table::Heads as usize).0;
 
     /// All tables that a batch may change.
     pub(super) const JOURNALED: &[Table] = <Self as strum::VariantArray>::VARIANTS;
 
-    /// Whether its long values lie in a file of their own, in format 12.
+    /// Returns whether this table's long values go to the value log, if the file has one.
     pub(super) fn has_long_values(self) -> bool {
         matches!(self, Table::Data | Table::Stage)
     }

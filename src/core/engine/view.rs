@@ -1,4 +1,4 @@
-//! The engine as of one commit.
+//! A read-only snapshot of the engine as of one commit.
 
 use std::{cell::Cell, ops::Bound, sync::Arc};
 
@@ -20,20 +20,21 @@ use crate::types::Order;
 
 thread_local!(static ROWS_SCANNED: Cell<u64> = const { Cell::new(0) });
 
-/// The rows that scans have read on this thread. The simulator charges CPU time for them, and no decision reads it.
+/// Returns the number of rows that scans have read on this thread. The simulator charges CPU time for them; no decision
+/// in the product depends on the count.
 pub fn rows_scanned() -> u64 {
     ROWS_SCANNED.get()
 }
 
-/// The state right after a commit. Cheap to clone.
+/// An immutable snapshot of all tables, taken immediately after a commit. Cheap to clone.
 #[derive(Clone)]
 pub struct View(Arc<State>);
 
 struct State {
     tables: Arc<Tables>,
-    /// The oldest first.
+    /// The memtable layers on top of `tables`, oldest first.
     layers: Vec<Arc<Layer>>,
-    /// False if [`Table::Heads`] is empty, as it mostly is. That saves each read and write a look into it.
+    /// False if [`Table::Heads`] is empty, which is the common case. Reads and writes then skip a lookup in that table.
     may_have_heads: bool,
     gaps: Gaps,
 }
@@ -45,7 +46,7 @@ impl View {
         View(Arc::new(State { tables, layers, may_have_heads, gaps }))
     }
 
-    /// The number of memtable layers into which a read may look.
+    /// Returns the number of memtable layers that a read may have to search.
     pub(crate) fn layers(&self) -> usize {
         self.0.layers.len()
     }
@@ -58,17 +59,19 @@ impl View {
         self.0.tables.has_full_layout
     }
 
-    /// Whether a new view would let scans seek past more rows, even without a commit.
+    /// Returns whether scans have reported ranges of deleted keys that this view does not know. A new view would let
+    /// scans skip them, even without a commit.
     pub fn lacks_gaps(&self) -> bool {
         self.0.gaps.has_reports()
     }
 
-    /// For a scan of `range` in `order`.
+    /// Returns a [`GapFinder`] that detects ranges of deleted keys during a scan of `range` in `order`.
     pub(crate) fn gap_finder(&self, order: Order, range: [&[u8]; 2]) -> GapFinder<'_> {
         GapFinder::new(&self.0.gaps, &self.0.tables, order, range)
     }
 
-    /// The start and end of each part of a range of [`Table::Data`] that is no [gap](super::gaps), in `order`.
+    /// Splits a range of [`Table::Data`] around the known [gaps](super::gaps), and returns the start and end of each
+    /// remaining part in `order`.
     pub(crate) fn around_gaps<'a>(
         &'a self,
         order: Order,
@@ -77,17 +80,18 @@ impl View {
         self.0.gaps.around(order, start, end)
     }
 
-    /// False if [`Table::Heads`] is empty.
+    /// Returns false if [`Table::Heads`] is known to be empty.
     pub(super) fn may_have_heads(&self) -> bool {
         self.0.may_have_heads
     }
 
-    /// The value at `key`.
+    /// Returns the value at `key`, if there is one.
     pub fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         self.get_as(table, key)
     }
 
-    /// As [`Self::get`], without a read of a long value.
+    /// Looks up `key` like [`Self::get`], but does not read the value log: a value stored there is returned as a
+    /// summary.
     pub(crate) fn glimpse(&self, table: Table, key: &[u8]) -> Result<Option<Glimpse>, EngineError> {
         self.get_as(table, key)
     }
@@ -102,12 +106,12 @@ impl View {
         self.stored(table, key)
     }
 
-    /// See [`heads::joined`].
+    /// Returns the row combined with its newer header, or `None` if it has no such header. See [`heads::joined`].
     fn joined<T: Scanned>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
         if table == Table::Data { heads::joined(key, |table, key| self.stored(table, key)) } else { Ok(None) }
     }
 
-    /// The row as its table has it, without a newer head.
+    /// Returns the row as it is stored in its table, ignoring any newer header.
     #[inline]
     pub(super) fn stored<T: Scanned>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
         match layers::find(&self.0.layers, table, key) {
@@ -116,13 +120,14 @@ impl View {
         }
     }
 
-    /// A handle that brings the rows of this view into the caches.
+    /// Returns a handle that loads rows of this view into the caches.
     pub fn prefetcher(&self) -> Prefetcher {
         Prefetcher::new(self.0.tables.clone())
     }
 
-    /// Finds the next rows of [`Table::Data`] with `start <= key < end` whose first byte is not zero. It looks at about
-    /// `rows_max` rows. From format 14 on it reads no other row from the disk.
+    /// Finds the next keys of [`Table::Data`] in `start..end` whose rows are flagged: their first byte is nonzero, as
+    /// with a lock or a TTL. Examines about `rows_max` rows. In the full layout, a complete index saves it from reading
+    /// unflagged rows from the disk.
     pub fn flagged_keys(&self, start: &[u8], end: &[u8], rows_max: usize) -> Result<Flagged, EngineError> {
         let mut found = Flagged::new(end, rows_max);
         for layer in &self.0.layers {
@@ -138,7 +143,7 @@ impl View {
         Ok(found)
     }
 
-    /// The rows with `start <= key < end` (an empty `end` is no end), ascending.
+    /// Returns the rows with `start <= key < end` in ascending order. An empty `end` means unbounded.
     pub fn scan(
         &self,
         table: Table,
@@ -148,7 +153,7 @@ impl View {
         self.scan_in(Order::Ascending, table, start, end)
     }
 
-    /// As [`Self::scan`], in either order.
+    /// Returns the rows with `start <= key < end` in the given `order`. An empty `end` means unbounded.
     pub fn scan_in(
         &self,
         order: Order,
@@ -160,7 +165,7 @@ impl View {
         Ok(self.with_heads(table, ReadAhead::new(rows, self.0.tables.clone(), table)))
     }
 
-    /// As [`Self::scan`], without a read of a long value.
+    /// Scans like [`Self::scan`], but does not read the value log: values stored there are returned as summaries.
     pub(crate) fn scan_glimpses(
         &self,
         table: Table,
@@ -170,7 +175,7 @@ impl View {
         self.scan_as(Order::Ascending, table, start, end)
     }
 
-    /// As [`Self::scan_glimpses`], in either order.
+    /// Scans a range in the given `order` without reading the value log, like [`Self::scan_glimpses`].
     pub(crate) fn scan_glimpses_in(
         &self,
         order: Order,
@@ -181,7 +186,8 @@ impl View {
         self.scan_as(order, table, start, end)
     }
 
-    /// As [`Self::scan`], and reads all bytes that these rows have on the disk.
+    /// Scans like [`Self::scan`], but reads and verifies every byte that the rows occupy on disk, including the record
+    /// headers in the value log.
     pub(crate) fn scrub(
         &self,
         table: Table,
@@ -201,7 +207,7 @@ impl View {
         Ok(self.with_heads(table, self.scan_stored(order, table, start, end)?))
     }
 
-    /// Counts the stored `rows` of a scan, and gives each its newer head.
+    /// Combines each of the stored `rows` with its newer header, if it has one, and counts it in [`rows_scanned`].
     fn with_heads<T: Scanned, I: Iterator<Item = Result<(Vec<u8>, T), EngineError>>>(
         &self,
         table: Table,
@@ -221,7 +227,7 @@ impl View {
         start: &[u8],
         end: &[u8],
     ) -> Result<impl Iterator<Item = Result<(Vec<u8>, T), EngineError>> + use<T>, EngineError> {
-        // redb accepts a reversed range, but it is a mistake of ours.
+        // redb accepts a reversed range, but here it would indicate a bug in the caller.
         assert!(end.is_empty() || start <= end, "a scan from {start:?} to {end:?}");
         let rows = self.0.tables.clone().scan(table, start, end, order)?;
         Ok(Merged::new(self.0.tables.clone(), &self.0.layers, table, (start, end), order, rows))

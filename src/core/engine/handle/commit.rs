@@ -1,7 +1,8 @@
-//! The way of a batch into the journal. [`Engine::commit`] returns when the batch is durable. [`Engine::stage`] returns
-//! at once, and [`Engine::sync`] makes all staged batches durable beside the caller's next ones.
+//! The write path from a batch to the WAL. [`Engine::commit`] returns once the batch is durable. [`Engine::stage`]
+//! returns immediately, and [`Engine::sync`] later makes all staged batches durable while the caller prepares further
+//! ones.
 //!
-//! Invariant: one call at a time writes the journal's file. A sync covers the batches that were staged when it began
+//! Invariant: only one call at a time writes the WAL file. A sync covers all batches that were staged when it began
 //! (test `a_commit_is_atomic_and_durable`).
 
 use std::sync::atomic::Ordering;
@@ -19,22 +20,22 @@ use crate::{
     threshold::{Threshold, threshold},
 };
 
-/// Bytes of a batch that is written in a fraction of a millisecond.
+/// Maximum size in bytes of a batch that can be written in a fraction of a millisecond, see [`Engine::is_brief`].
 const BRIEF_BYTES_MAX: Threshold<u64> = threshold!("brief-batch-bytes", 256 << 10);
 
-/// A node that stops leaves the rows that it has applied, for `matrixkv inspect`.
+/// Writes any staged batches on shutdown, so that `matrixkv inspect` sees the rows that the node has applied.
 impl Drop for Inner {
     fn drop(&mut self) {
         if let (Ok(Wal::Idle(journal)), None) = (self.wal.get_mut(), self.health.error()) {
-            // Nothing depends on batches that are not synced.
+            // Ignore errors: nothing depends on unsynced batches.
             let _ = journal.write(false);
         }
     }
 }
 
 impl Engine {
-    /// Commits `batch`. It is durable afterwards, unless it may be lost. After a failed commit all others fail. It
-    /// blocks: call it through [`Disk::offload`](crate::env::Disk::offload).
+    /// Commits `batch`, and makes it durable unless it skips its sync. After a failed commit, all later commits fail.
+    /// This method blocks, so call it through [`Disk::offload`](crate::env::Disk::offload).
     pub fn commit(&self, batch: Batch) -> Result<(), EngineError> {
         self.with_journal(|journal| {
             if self.write(journal, batch)? {
@@ -44,13 +45,13 @@ impl Engine {
         })
     }
 
-    /// Adds `batch` to the state that views show, and gives its number. Only the memory has it until the next
-    /// [`Self::sync`] or commit. It never blocks: if the journal is full or busy, the batch comes back.
+    /// Makes `batch` visible to new views, and returns its sequence number. The batch stays in memory only, until the
+    /// next [`Self::sync`] or commit. Never blocks: if the WAL is full or busy, the batch is returned as the error.
     #[allow(clippy::result_large_err, reason = "the error is the argument itself")]
     pub fn stage(&self, batch: Batch) -> Result<u64, Batch> {
         let mut wal = self.wal();
         let Some(journal) = wal.idle().filter(|journal| self.fits(journal, &batch)) else { return Err(batch) };
-        // The view of the batch is dropped here, so that the newest layer can change in place.
+        // Drop the batch's view here, so that the newest memtable layer can be updated in place.
         let (changes, hints) = batch.into_changes();
         let references = self.memtable().references(hints, &changes);
         journal.append(&changes, &references);
@@ -58,13 +59,13 @@ impl Engine {
         Ok(journal.mark().number.0)
     }
 
-    /// Whether batches are staged that the journal's file lacks.
+    /// Returns whether any staged batches have not yet been written to the WAL file.
     pub fn has_staged(&self) -> bool {
         self.wal().idle().is_some_and(|journal| journal.has_unwritten())
     }
 
-    /// Writes the staged batches, so that they outlast the process. With `must_sync` they are durable afterwards, see
-    /// [`Self::last_durable`]. It blocks like [`Self::commit`], and after an error all commits fail.
+    /// Writes the staged batches to the WAL file, so that they survive a process crash. With `must_sync` it also makes
+    /// them durable, see [`Self::last_durable`]. Blocks like [`Self::commit`]. After an error, all commits fail.
     pub fn sync(&self, must_sync: bool) -> Result<(), EngineError> {
         let _writing = lock(&self.0.writing);
         self.check()?;
@@ -78,7 +79,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Whether a commit of `batch` would only append a short record to the journal, without a sync.
+    /// Returns whether committing `batch` would only append a short record to the WAL, without a sync.
     pub fn is_brief(&self, batch: &Batch) -> bool {
         !batch.must_sync()
             && batch.bytes() <= BRIEF_BYTES_MAX.get()
@@ -86,7 +87,7 @@ impl Engine {
             && self.wal().idle().is_some_and(|journal| self.fits(journal, batch))
     }
 
-    /// Whether the segment in use takes this batch.
+    /// Returns whether `batch` fits in the active WAL segment, by both bytes and rows.
     fn fits(&self, journal: &Journal, batch: &Batch) -> bool {
         let (bytes, memory) = (record::length(batch.changes()), self.memtable());
         journal.has_space(bytes)
@@ -94,8 +95,8 @@ impl Engine {
             && memory.rows() + memory.rows_of(batch.changes()) <= self.0.sizes.segment_rows
     }
 
-    /// Lets the next flush write all rows that wait in memory, though their segment is not full. It blocks like
-    /// [`Self::commit`], and after an error all commits fail.
+    /// Closes the active WAL segment before it is full, so that the next flush writes all rows in the memtable. Blocks
+    /// like [`Self::commit`]. After an error, all commits fail.
     pub fn end_segment(&self) -> Result<(), EngineError> {
         self.with_journal(|journal| {
             if !self.must_flush() && self.memtable().rows() > 0 {
@@ -106,7 +107,8 @@ impl Engine {
         })
     }
 
-    /// Takes the journal out for `work`, so that nothing is staged meanwhile, or on top of an error.
+    /// Runs `work` with exclusive ownership of the WAL, so that no batch is staged meanwhile. If `work` fails, the WAL
+    /// accepts no further batches.
     fn with_journal(&self, work: impl FnOnce(&mut Journal) -> Result<(), EngineError>) -> Result<(), EngineError> {
         let _writing = lock(&self.0.writing);
         self.check()?;
@@ -116,7 +118,8 @@ impl Engine {
         result
     }
 
-    /// Whether this batch is durable now, and with it all earlier ones.
+    /// Writes `batch` to the WAL, or checkpoints it if it does not fit. Returns whether it is durable, in which case
+    /// all earlier batches are too.
     fn write(&self, journal: &mut Journal, batch: Batch) -> Result<bool, EngineError> {
         let must_sync = batch.must_sync();
         planted!(SkipSync, let must_sync = false);
@@ -151,7 +154,7 @@ impl Engine {
         Ok(must_sync)
     }
 
-    /// Makes all rows in memory and these later ones durable in the files at once, and empties the journal.
+    /// Durably writes the whole memtable and the `later` layers to the data files in one step, and resets the WAL.
     pub(super) fn checkpoint<'a>(
         &self,
         journal: &mut Journal,
@@ -161,7 +164,7 @@ impl Engine {
         let mut tree = self.tree();
         let (layers, mark) = (self.memtable().layers(), journal.next_mark());
         let layers = layers.iter().map(|layer| &**layer).chain(later.into_iter().map(|layer| -> &Layer { layer }));
-        // The error is kept before the tree is unlocked, or a flush could go on with it.
+        // Record the error before unlocking the tree. Otherwise a flush could continue on a tree in a failed state.
         tree.checkpoint(layers, mark, occasion).inspect_err(|error| self.fail(error))?;
         journal.begin(mark).map_err(EngineError::disk).inspect_err(|error| self.fail(error))?;
         *self.memtable() = Memtable::new(tree.tables().clone());

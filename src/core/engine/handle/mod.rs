@@ -1,14 +1,15 @@
-//! The engine, which joins its parts. This is the only module that holds several locks, and [`Inner`] has their order.
-//! This file opens an engine, [`commit`] writes batches, and [`maintenance`] has the work beside the commits.
+//! The [`Engine`] handle, which coordinates the engine's components. This is the only module that holds several locks
+//! at a time, and [`Inner`] defines their order. This file opens an engine, [`commit`] writes batches, and
+//! [`maintenance`] contains the background work.
 //!
-//! A start may find batches that are in the journal only. Their rows return to the memtable, and a flush writes them
-//! later: with more data than memory, each row costs redb a read from the disk, and a node would wait for them.
+//! On startup, some batches may exist only in the WAL. Their rows are replayed into the memtable and flushed later.
+//! Writing them to redb immediately would delay startup: with more data than memory, each row costs redb a disk read.
 //!
 //! Invariants:
-//! - a start shows only what it has synced itself, or what the journal's head calls durable
-//!   (test `a_record_whose_sync_has_failed_is_written_again`);
-//! - each start continues the chain of checksums in a way of its own, so that no record of an earlier one follows its
-//!   records (test `records_of_incarnations_that_resume_alike_do_not_mix`).
+//! - a newly opened engine exposes only data that it has synced itself, or that the WAL header marks as durable (test
+//!   `a_record_whose_sync_has_failed_is_written_again`);
+//! - each startup continues the checksum chain with a unique record, so that no stale record of an earlier incarnation
+//!   can validly follow its records (test `records_of_incarnations_that_resume_alike_do_not_mix`).
 
 mod commit;
 mod maintenance;
@@ -48,33 +49,34 @@ use crate::{
     probe::probe,
 };
 
-/// If the second segment is fuller than this, commits would soon wait for the flush of the first, under the watchdog.
+/// Startup resumes an interrupted flush only if the active WAL segment is less full than this fraction. Otherwise
+/// commits would soon block on that flush, with the watchdog running.
 const SHARE_MAX: f64 = 0.75;
 
-/// A file of tables with its journal. Cheap to clone.
+/// A handle to an open storage engine: a data file of ordered tables, and its WAL. Cheap to clone.
 #[derive(Clone)]
 pub struct Engine(Arc<Inner>);
 
-/// A thread takes the locks in the order of their fields.
+/// The state shared by all clones of an [`Engine`]. Locks must be acquired in field order.
 struct Inner {
-    /// Held while the journal's file is written.
+    /// Held while the WAL file is being written.
     writing: Mutex<()>,
-    /// Held while a part of a flush, or other work on the files, waits for the disk.
+    /// The flushed state. This lock is held across disk I/O, during a step of a flush or other work on the files.
     tree: Mutex<Tree>,
-    /// This and the next one are held for moments only, so that a turn can take them.
+    /// The WAL. This lock and that of `memtable` are held only briefly, so a turn can take them without stalling.
     wal: Mutex<Wal>,
     memtable: Mutex<Memtable>,
     health: Arc<Health>,
     remedies: Remedies,
-    /// With the bytes of a segment that the journal really has.
+    /// The configured sizes, with `segment_bytes` capped at the actual segment size of the WAL file.
     sizes: Sizes,
-    /// The last batch when the file was opened.
+    /// The number of the last batch that existed when the engine was opened.
     found: BatchNumber,
     /// The number of the last batch that is durable.
     durable: Arc<AtomicU64>,
-    /// The number of commits that were checkpoints.
+    /// The number of commits that bypassed the WAL and were written as checkpoints.
     writes_through: AtomicU64,
-    /// The lock of the folder. It is the last field, since redb writes when it is dropped.
+    /// The lock on the data directory. It must be the last field, because redb still writes when it is dropped.
     lock: Option<SharedLock>,
 }
 
@@ -83,15 +85,15 @@ fn lock<T>(part: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Engine {
-    /// Opens the file at `path`, or creates it.
+    /// Opens the data file at `path` with the default sizes, creating it if necessary.
     pub fn open<D: Disk>(disk: &D, path: &Path) -> Result<Engine, EngineError> {
         Self::open_with(disk, path, &Sizes::default())
     }
 
-    /// As [`Self::open`], with other sizes.
+    /// Opens the data file at `path` with the given `sizes`, creating it if necessary.
     pub fn open_with<D: Disk>(disk: &D, path: &Path, sizes: &Sizes) -> Result<Engine, EngineError> {
         let health = Arc::<Health>::default();
-        // redb may swallow the disk's first error, and report only a consequence of it.
+        // Prefer the first recorded disk error: redb may swallow it and report only a consequence.
         Self::open_files(disk, path, sizes, health.clone()).map_err(|error| match (error, health.error()) {
             (EngineError::Disk(_), Some(first @ EngineError::BadFile(..)))
             | (_, Some(first @ EngineError::BadFile(ReadFault::Unreadable, _))) => {
@@ -107,7 +109,7 @@ impl Engine {
         if backend::has_older_layout(&file).map_err(EngineError::disk)? {
             return Err(EngineError::Format { path: path.to_owned(), found: old_layout::format_of(file, path)? });
         }
-        // The disk names the file in its errors; redb does not.
+        // Add the path to the message: disk errors include it, but redb's errors do not.
         let database = reattach(file, sizes.file_cache_bytes(), health.clone())
             .map_err(|error| error.reworded(|why| format!("{} cannot be opened: {why}", path.display())))?;
         let read = database.begin_read().map_err(EngineError::disk)?;
@@ -142,13 +144,13 @@ impl Engine {
         Ok(engine)
     }
 
-    /// Adds the batches that were `found`, and makes them durable.
+    /// Replays the batches `found` in the WAL, and makes them durable.
     fn recover(&self, journal: &mut Journal, found: Vec<Found>) -> Result<(), EngineError> {
         let sizes = &self.0.sizes;
         if !may_resume(journal, &found, sizes, self.has_value_log()) {
             let tree_rows_max = if sizes.must_checkpoint { sizes.segment_rows } else { usize::MAX };
             self.checkpoint(journal, found.iter().map(|found| &found.rows), Occasion::Start { tree_rows_max })?;
-            // The view before the checkpoint has kept its pages in use. The next commit frees them.
+            // The view from before the checkpoint kept the replaced pages in use. One more redb commit frees them.
             return if sizes.must_checkpoint { self.count_start().map(drop) } else { Ok(()) };
         }
         journal.resume(&found, &first_batch(self.count_start()?)).map_err(EngineError::disk)?;
@@ -172,24 +174,24 @@ impl Engine {
         Ok(start)
     }
 
-    /// Makes an engine that was just opened hold `lock` until its files are closed. A commit or a flush on another
-    /// thread may outlast the node that began it.
+    /// Makes a newly opened engine hold `lock` until its files are closed. This is needed because a commit or flush on
+    /// another thread may outlive the node that started it.
     pub fn with_lock(mut self, lock: SharedLock) -> Engine {
         Arc::get_mut(&mut self.0).expect("it was opened just now").lock = Some(lock);
         self
     }
 
-    /// The number of the last batch when the file was opened. Numbers ascend by one.
+    /// Returns the number of the last batch that existed when the engine was opened. Batch numbers are consecutive.
     pub fn found(&self) -> u64 {
         self.0.found.0
     }
 
-    /// The number of the last durable batch. It rises with each sync.
+    /// Returns a shared counter that holds the number of the last durable batch. It advances with each sync.
     pub fn durable(&self) -> Arc<AtomicU64> {
         self.0.durable.clone()
     }
 
-    /// The number of the last durable batch now.
+    /// Returns the number of the last durable batch.
     pub fn last_durable(&self) -> u64 {
         self.0.durable.load(Ordering::Acquire)
     }
@@ -199,32 +201,33 @@ impl Engine {
         assert!(before <= batch.0, "batch {before} was durable, and now {batch:?} is the last");
     }
 
-    /// Bytes of a segment of the journal.
+    /// Returns the size of a WAL segment in bytes.
     pub fn segment_bytes(&self) -> usize {
         self.0.sizes.segment_bytes
     }
 
-    /// How many commits have written all rows in memory to redb at once, since the file was opened.
+    /// Returns how many commits since the engine was opened did not fit in the WAL, and so wrote the whole memtable to
+    /// redb synchronously.
     pub fn writes_through(&self) -> u64 {
         self.0.writes_through.load(Ordering::Relaxed)
     }
 
-    /// The committed state.
+    /// Returns a view of the latest committed state.
     pub fn view(&self) -> View {
         self.memtable().view()
     }
 
-    /// Whether the file keeps its long values in a value log, unlike a file with the plain layout.
+    /// Returns whether the file keeps its long values in a value log. A file with the plain layout does not.
     pub fn has_value_log(&self) -> bool {
         self.memtable().tables().values.is_some()
     }
 
-    /// The disk's first error, if there was one. All commits fail after it.
+    /// Fails with the first disk error, if there was one. After such an error, all commits fail.
     pub fn check(&self) -> Result<(), EngineError> {
         self.0.health.check()
     }
 
-    /// Nothing is committed or flushed after this error.
+    /// Records a fatal error. All later commits and flushes fail.
     fn fail(&self, error: &EngineError) {
         self.0.health.keep(error.clone());
     }
@@ -241,13 +244,13 @@ impl Engine {
         lock(&self.0.memtable)
     }
 
-    /// New views get the present state of `tree`, which has the same rows as the one before.
+    /// Makes new views use the current state of `tree`, which must contain the same rows as the previous state.
     fn publish(&self, tree: &Tree) {
         self.memtable().flushed(tree.tables().clone(), false);
     }
 }
 
-/// Creates the files of an engine at `path`, or tidies up after its last run.
+/// Creates the files of an engine at `path`, or cleans up after its previous run.
 fn prepare_files<D: Disk>(disk: &D, path: &Path, segment_bytes: usize) -> Result<(), EngineError> {
     let names = disk.list(folder_of(path)).map_err(EngineError::disk)?;
     let is_there = |path: &Path| path.file_name().is_some_and(|name| names.iter().any(|other| *name == **other));
@@ -256,24 +259,25 @@ fn prepare_files<D: Disk>(disk: &D, path: &Path, segment_bytes: usize) -> Result
             let why = "it is missing; the journal beside it has the latest commits";
             return Err(EngineError::Disk(format!("{}: {why}", path.display())));
         }
-        // The journal comes first, so that a redb file always has one.
+        // Create the WAL first, so that a redb file never exists without one.
         Journal::create(disk, &beside(path), segment_bytes)?;
         return make(disk, path, |transaction| initialise(transaction, Mark::FIRST));
     }
     if is_there(&aside(path)) {
-        // A power cut or a kill left it incomplete.
+        // Remove the incomplete copy that a power failure or a kill left behind.
         disk.remove(&aside(path)).map_err(EngineError::disk)?;
     }
-    // A rewrite may have ended between its rename and the sync of the folder. Without this sync a power cut could bring
-    // the old file back beside the new journal.
+    // A rewrite may have been interrupted between its rename and the directory sync. Without this sync, a power failure
+    // could bring back the old data file next to the newer WAL.
     disk.sync_dir(folder_of(path)).map_err(EngineError::disk)
 }
 
-/// Whether the batches may stay in the journal. Otherwise a checkpoint writes them to redb at once.
+/// Returns whether the recovered batches may stay in the WAL and be flushed later. If not, a checkpoint writes them to
+/// redb immediately.
 fn may_resume(journal: &Journal, found: &[Found], sizes: &Sizes, has_value_log: bool) -> bool {
     let keys_per_row = layers::keys_per_row(has_value_log);
     let share = |found: &Found| layers::rows(&found.rows, keys_per_row) as f64 / sizes.segment_rows as f64;
-    // The limits may have been lowered since.
+    // The segment limits may have been lowered since these batches were written.
     let fits = |found: &Found| share(found) <= 1.0 && record::length(&found.rows) <= journal.limit();
     let has_time = match found {
         [] => return false,

@@ -1,8 +1,8 @@
-//! The changed rows of one table, in memory. A write looks for its row in the batch and in each layer, and a tree would
-//! wait for the memory at each level. So a hash finds the rows, and they get an order only when a scan needs one.
+//! The changed rows of one table, in memory. A write looks up its row in the batch and in every layer, and a tree would
+//! incur a cache miss at each level. So rows are kept in a hash map, and are sorted only when a scan needs them.
 //!
-//! Invariant: the place of a row follows from the calls alone, never from a hash, so a seed runs alike each time
-//! (test `scans_between_changes_find_what_a_tree_has`).
+//! Invariant: the index of a row depends only on the sequence of calls, never on a hash, so simulations are
+//! deterministic (test `scans_between_changes_find_what_a_tree_has`).
 
 use std::{collections::BTreeSet, ops::Bound, sync::OnceLock};
 
@@ -12,14 +12,14 @@ use indexmap::{IndexMap, map::Entry};
 
 use crate::engine::key::Key;
 
-/// Rows for which there is space at first. Most batches have fewer.
+/// The initial capacity in rows. Most batches change fewer.
 const FIRST_ROWS: usize = 28;
 
-/// The last change of each row; `None` removes it.
+/// The last change to each row of one table. A change of `None` is a deletion.
 #[derive(Debug)]
 pub struct Changes {
     rows: IndexMap<Key, Option<Bytes>, RandomState>,
-    /// All keys, from the first scan on.
+    /// All keys in sorted order. Built by the first scan, and kept up to date from then on.
     order: OnceLock<BTreeSet<Key>>,
 }
 
@@ -39,12 +39,13 @@ impl Changes {
         self.rows.get(key)
     }
 
-    /// The row with this place in [`Self::iter`].
+    /// Returns the row at this index in the order of [`Self::iter`].
     pub fn at(&self, place: usize) -> Option<(&Key, &Option<Bytes>)> {
         self.rows.get_index(place)
     }
 
-    /// Gives the place of the row, and the change that this one replaces. A row keeps its first key.
+    /// Inserts a change, and returns the index of the row and the change that it replaces. An existing row keeps its
+    /// original `Key`, including the `is_new` flag.
     pub fn insert(&mut self, key: Key, change: Option<Bytes>) -> (usize, Option<Option<Bytes>>) {
         match self.rows.entry(key) {
             Entry::Occupied(mut known) => (known.index(), Some(known.insert(change))),
@@ -57,7 +58,8 @@ impl Changes {
         }
     }
 
-    /// Gives the row at `place` an earlier change again. Without one it is forgotten, and the last row takes its place.
+    /// Restores the `earlier` change of the row at an index. If there is none, the row is removed and the last row
+    /// moves to its index.
     pub fn restore(&mut self, place: usize, earlier: Option<Option<Bytes>>) {
         if let Some(earlier) = earlier {
             self.rows[place] = earlier;
@@ -66,12 +68,12 @@ impl Changes {
         }
     }
 
-    /// All rows, by their places.
+    /// Returns all rows in index order.
     pub fn iter(&self) -> impl Iterator<Item = (&Key, &Option<Bytes>)> {
         self.rows.iter()
     }
 
-    /// The rows within these bounds, ascending.
+    /// Returns the rows within `bounds` in ascending key order.
     pub fn range<'a>(
         &'a self,
         bounds: (Bound<&[u8]>, Bound<&[u8]>),

@@ -1,5 +1,5 @@
-//! The rows that redb does not have yet, in layers. A batch changes the newest layer in place if no view holds it.
-//! Otherwise it begins a new one, until that view is gone.
+//! The layers of the memtable, which hold the rows that are not yet in redb. A batch updates the newest layer in place
+//! if no view holds it. Otherwise the batch starts a new layer, which is merged once that view is dropped.
 
 use std::{collections::VecDeque, iter::Peekable, ops::Bound, sync::Arc};
 
@@ -17,10 +17,10 @@ use crate::{
     types::Order,
 };
 
-/// The changes of consecutive batches: the last one of each row.
+/// The merged changes of consecutive batches, with only the last change of each row.
 pub type Layer = AllChanges;
 
-/// Adds later changes.
+/// Adds `changes` to `layer`, replacing earlier changes to the same rows.
 pub fn add(layer: &mut Layer, changes: AllChanges) {
     for (table, changes) in changes {
         match layer.get_mut(&table) {
@@ -30,8 +30,9 @@ pub fn add(layer: &mut Layer, changes: AllChanges) {
     }
 }
 
-/// As [`add`], for a layer that no flush has begun to write. A new row that is removed again leaves no change, so most
-/// entries of the log cost a flush nothing. Gives the bytes of the changes that are gone.
+/// Merges `changes` into a layer that no flush has started to write, and returns the size in bytes of the changes that
+/// this eliminates. Unlike in [`add`], inserting a new row and then deleting it cancel out, so most raft entries cost a
+/// flush nothing.
 pub fn join(layer: &mut Layer, changes: AllChanges) -> usize {
     let mut gone = 0;
     for (table, changes) in changes {
@@ -51,7 +52,8 @@ pub fn join(layer: &mut Layer, changes: AllChanges) -> usize {
     gone
 }
 
-/// The layer as a start has it. A flush may have written some of it before, so no row is new any more.
+/// Clears the `is_new` flag of every key in a layer recovered from the WAL. An interrupted flush may already have
+/// written some of its rows, so later deletions must reach redb.
 pub fn aged(layer: Layer) -> Layer {
     let age = |(mut key, value): (Key, _)| {
         planted!(NewAfterStart, return (key, value));
@@ -61,7 +63,7 @@ pub fn aged(layer: Layer) -> Layer {
     layer.into_iter().map(|(table, rows)| (table, rows.into_iter().map(age).collect())).collect()
 }
 
-/// The last change of each row in these layers, the oldest of which comes first. Ascending by table and key.
+/// Returns the last change of each row in `layers`, sorted by table and key. `layers` must be ordered oldest first.
 pub fn sorted<'a>(layers: impl IntoIterator<Item = &'a Layer>) -> Vec<Row> {
     let mut rows = Vec::new();
     for (table, changes) in layers.into_iter().flatten() {
@@ -74,19 +76,20 @@ pub fn sorted<'a>(layers: impl IntoIterator<Item = &'a Layer>) -> Vec<Row> {
     sorted
 }
 
-/// Bytes of the changes in a layer.
+/// Returns the size in bytes of the changes in a layer.
 pub fn bytes(layer: &Layer) -> usize {
     layer.values().flat_map(Changes::iter).map(|(key, value)| row_bytes(key, value)).sum()
 }
 
-/// The argument of [`rows`] for a file that is not [large](crate::engine::reclaim::growth).
+/// Returns how many user keys count as one row in [`rows`], before any [growth factor](crate::engine::reclaim::growth)
+/// is applied.
 pub fn keys_per_row(are_deferred: bool) -> usize {
     if are_deferred { 2 } else { 1 }
 }
 
-/// The number of rows that a layer changes, as a measure of the pages that its flush writes.
-/// The short rows of groups share their pages, and so do the entries that a log gains and loses. So many of the users'
-/// keys as `keys_per_row` count as one: a flush that is short of space leaves the others in its run.
+/// Returns a weighted count of the rows that a layer changes, as an estimate of the pages that its flush writes. The
+/// short rows of raft groups share pages, and so do appended and truncated log entries, so they weigh less. Every
+/// `keys_per_row` user keys count as one, because a flush that is short of space leaves the rest in its sorted run.
 pub fn rows(layer: &Layer, keys_per_row: usize) -> usize {
     let per_page = |table: &Table| match table {
         Table::Hard | Table::Group => 4,
@@ -97,31 +100,33 @@ pub fn rows(layer: &Layer, keys_per_row: usize) -> usize {
     layer.iter().map(|(table, rows)| rows.len().div_ceil(per_page(table))).sum()
 }
 
-/// The number of rows of `table` that these layers remove.
+/// Returns the number of deletions from `table` in these layers.
 pub fn removals(layers: &[Arc<Layer>], table: Table) -> usize {
     let changes = layers.iter().filter_map(|layer| layer.get(&table)).flat_map(Changes::iter);
     changes.filter(|(_, change)| change.is_none()).count()
 }
 
-/// The last change of a row in `layers`, the oldest of which comes first.
+/// Returns the last change to a row in `layers`, which must be ordered oldest first.
 pub fn find<'a>(layers: &'a [Arc<Layer>], table: Table, key: &[u8]) -> Option<&'a Option<Bytes>> {
     layers.iter().rev().find_map(|layer| layer.get(&table)?.get(key))
 }
 
-/// The changes of a layer with `start <= key < end`, in `order`. It holds the layer instead of borrowing it.
+/// An iterator over the changes of one layer in a key range, in `order`. It shares ownership of the layer instead of
+/// borrowing it.
 struct Cursor {
     layer: Arc<Layer>,
     table: Table,
     from: Bound<Vec<u8>>,
     to: Bound<Vec<u8>>,
     order: Order,
-    /// The changes that are not given on yet. The range is narrowed by them.
+    /// Changes that were fetched but not yet returned. The range `from..to` already excludes them.
     fetched: VecDeque<(Vec<u8>, Option<Bytes>)>,
-    /// The number of changes that the next search fetches.
+    /// The number of changes to fetch in the next range lookup.
     next_rows: usize,
 }
 
-/// A search of a layer costs as much as several rows, so each fetches twice as many as the last one, up to these.
+/// Maximum number of changes that a cursor fetches per range lookup. A lookup costs as much as reading several rows, so
+/// each one fetches twice as many as the last, up to this limit.
 const FETCHED_MAX: usize = 32;
 
 impl Iterator for Cursor {
@@ -144,7 +149,7 @@ impl Iterator for Cursor {
     }
 }
 
-/// The key of a row of a scan. A damaged value has one too, so that a newer change can hide it.
+/// Returns the key of a scan result. An error for a corrupt value has a key too, so that a newer change can shadow it.
 pub fn key_of<T>(row: &Result<(Vec<u8>, T), EngineError>) -> Option<&[u8]> {
     match row {
         Ok((key, _)) => Some(key),
@@ -153,9 +158,9 @@ pub fn key_of<T>(row: &Result<(Vec<u8>, T), EngineError>) -> Option<&[u8]> {
     }
 }
 
-/// Rows of redb with layers on top.
+/// An iterator that merges the memtable layers with the flushed rows below them.
 pub struct Merged<I: Iterator> {
-    /// The newest first, each with its next change.
+    /// One cursor per layer, newest layer first.
     layers: Vec<Peekable<Cursor>>,
     below: Peekable<I>,
     order: Order,
@@ -180,10 +185,10 @@ impl<T: From<Bytes>, I: Iterator<Item = Result<(Vec<u8>, T), EngineError>>> Merg
         Merged { layers: with_rows.map(cursor).collect(), below: below.peekable(), order, tables }
     }
 
-    /// The next change in the layers. Older ones of the same row are passed over.
+    /// Returns the next change from the layers, and skips older changes to the same row.
     fn next_change(&mut self) -> Option<(Vec<u8>, Option<Bytes>)> {
         let heads = self.layers.iter_mut().enumerate().filter_map(|(nth, layer)| Some((&layer.peek()?.0, nth)));
-        // Of equal keys this is the first, so that of the newest layer.
+        // For equal keys `min_by` returns the first, which belongs to the newest layer.
         let (_, newest) = heads.min_by(|(key, _), (other, _)| self.order.compare(key, other))?;
         let (key, value) = self.layers[newest].next()?;
         for layer in &mut self.layers[newest + 1..] {
@@ -192,7 +197,8 @@ impl<T: From<Bytes>, I: Iterator<Item = Result<(Vec<u8>, T), EngineError>>> Merg
         Some((key, value))
     }
 
-    /// Whether redb's next row comes before all changes in the layers. So does an error of the disk.
+    /// Returns whether the next flushed row precedes all remaining changes in the layers. A disk error always comes
+    /// first.
     fn is_below_next(&mut self) -> bool {
         let Some(below) = self.below.peek() else { return false };
         let Some(below) = key_of(below) else { return true };

@@ -1,4 +1,4 @@
-//! The committed state: redb's tables as of the last flush, with the later batches on top.
+//! The memtable, which holds the committed state: redb's tables as of the last flush, with the later batches on top.
 
 pub mod changes;
 pub mod layers;
@@ -20,44 +20,45 @@ use crate::{
     planted,
 };
 
-/// Tables and layers. Views take both at one moment.
+/// The flushed tables, and the layers of unflushed changes on top of them. A view captures both atomically.
 pub struct Memtable {
     tables: Arc<Tables>,
-    /// The oldest first.
+    /// The unflushed changes, oldest layer first.
     layers: Vec<Arc<Layer>>,
-    /// The layers that a flush writes, if there are any.
+    /// The layers that are waiting for a flush or being flushed, if any.
     frozen: Option<Frozen>,
-    /// Of the changes in the other layers.
+    /// The size in bytes of the changes in the layers that are not frozen.
     bytes: usize,
-    /// The factor by which a segment takes more of the users' keys, see [`growth`](crate::engine::reclaim::growth).
+    /// The multiplier on the number of user keys that a segment may hold, see
+    /// [`growth`](crate::engine::reclaim::growth).
     growth: usize,
     gaps: Gaps,
 }
 
-/// Layers that never change again.
+/// Describes the memtable layers of a full WAL segment, which are immutable until they are flushed.
 #[derive(Clone, Copy)]
 struct Frozen {
-    /// How many, the oldest ones.
+    /// The number of frozen layers. They are always the oldest ones.
     layers: usize,
-    /// The mark of their last batch.
+    /// The WAL position of the last frozen batch.
     mark: Mark,
-    /// The share of their flush that is done.
+    /// The progress of the flush, from 0 to 1.
     done: f64,
 }
 
-/// The rows that have not reached the B-tree.
+/// A summary of the rows that have not yet reached the B-tree.
 #[derive(Clone, Copy)]
 pub struct Backlog {
-    /// Those of the segment in use and the deferred ones, about.
+    /// The approximate number of rows in the active WAL segment, plus the deferred rows in the sorted runs.
     pub rows: u64,
-    /// Bytes of those of the segment in use.
+    /// The size in bytes of the rows in the active WAL segment.
     pub bytes: usize,
-    /// Whether a full segment waits as well.
+    /// Whether a full segment is also waiting to be flushed.
     pub has_frozen: bool,
 }
 
 impl Memtable {
-    /// The state of a file that has all batches.
+    /// Creates an empty memtable on top of `tables`, which must contain all committed batches.
     pub fn new(tables: Arc<Tables>) -> Memtable {
         Memtable { tables, layers: Vec::new(), frozen: None, bytes: 0, growth: 1, gaps: Gaps::default() }
     }
@@ -67,17 +68,17 @@ impl Memtable {
         View::new(self.tables.clone(), self.layers.clone(), self.gaps.clone())
     }
 
-    /// The tables and layers of one moment.
+    /// Returns the flushed tables and the layers as a consistent pair.
     pub fn parts(&self) -> (Arc<Tables>, Vec<Arc<Layer>>) {
         (self.tables(), self.layers())
     }
 
-    /// All changes that the tables may lack, the oldest first.
+    /// Returns the layers of changes that may not be flushed yet, oldest first.
     pub fn layers(&self) -> Vec<Arc<Layer>> {
         self.layers.clone()
     }
 
-    /// A batch is committed.
+    /// Adds the changes of a committed batch.
     pub fn add(&mut self, changes: AllChanges) {
         let is_frozen = self.frozen.is_some_and(|frozen| frozen.layers == self.layers.len());
         self.bytes += layers::bytes(&changes);
@@ -89,7 +90,7 @@ impl Memtable {
         self.join_layers();
     }
 
-    /// Joins the newest layers that no view holds any more, since each read looks into every layer.
+    /// Merges the newest layers that no view holds any longer, because a read has to search every layer.
     fn join_layers(&mut self) {
         let frozen = self.frozen.map_or(0, |frozen| frozen.layers);
         while let [.., older, newer] = &mut self.layers[frozen..]
@@ -100,44 +101,49 @@ impl Memtable {
         }
     }
 
-    /// The layers with the batches of the segment in use.
+    /// Returns the layers that hold the batches of the active WAL segment.
     fn unfrozen(&self) -> &[Arc<Layer>] {
         &self.layers[self.frozen.map_or(0, |frozen| frozen.layers)..]
     }
 
-    /// Rows that the flush after the present one writes, about.
+    /// Returns the weighted number of rows in the active WAL segment, which estimates the pages that its flush will
+    /// write.
     pub fn rows(&self) -> usize {
         self.unfrozen().iter().map(|layer| self.rows_of(layer)).sum()
     }
 
-    /// The part of [`Self::rows`] that these changes would be.
+    /// Returns how much `changes` would add to [`Self::rows`].
     pub fn rows_of(&self, changes: &AllChanges) -> usize {
         layers::rows(changes, self.growth * layers::keys_per_row(self.tables.values.is_some()))
     }
 
-    /// The same for the frozen layers.
+    /// Returns the weighted number of rows in the frozen layers, counted as in [`Self::rows`].
     pub fn frozen_rows(&self) -> usize {
         self.layers[..self.frozen.map_or(0, |frozen| frozen.layers)].iter().map(|layer| self.rows_of(layer)).sum()
     }
 
-    /// It holds only in format 12, where a flush can leave keys in its run.
+    /// Sets the multiplier on the user keys per segment. It applies only with a value log, where a flush that is short
+    /// of space can leave keys in its sorted run.
     pub fn set_growth(&mut self, growth: usize) {
         self.growth = if self.tables.values.is_some() { growth } else { 1 };
     }
 
-    /// The bytes of the rows of that flush. With references they may be more than the segment has.
+    /// Returns the size in bytes of the rows in the active WAL segment. This may exceed their size in the WAL, which
+    /// stores some values as references.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// The references for the next batch of the segment in use.
+    /// Resolves `hints` into WAL references for the next batch. Only raft entries in the active segment can be
+    /// referenced.
     pub fn references(&self, hints: References, changes: &AllChanges) -> References {
         let layers = self.unfrozen();
         planted!(QuoteOtherSegment, let layers = &self.layers);
         references::find(hints, changes, |key| layers::find(layers, Table::Log, key))
     }
 
-    /// The next flush writes all layers. `mark` is that of the last batch, and all batches are synced.
+    /// Freezes all current layers for the next flush. `mark` is the WAL position of the last batch, and all batches
+    /// must be synced.
     pub fn freeze(&mut self, mark: Mark) {
         assert!(self.frozen.is_none(), "the last flush is not done");
         self.frozen = Some(Frozen { layers: self.layers.len(), mark, done: 0.0 });
@@ -149,12 +155,12 @@ impl Memtable {
         Backlog { rows, bytes: self.bytes, has_frozen: self.is_frozen() }
     }
 
-    /// Whether there is something to flush.
+    /// Returns whether there are frozen layers to flush.
     pub fn is_frozen(&self) -> bool {
         self.frozen.is_some()
     }
 
-    /// The share of the flush of the frozen layers that is done, if there are any.
+    /// Returns the progress of flushing the frozen layers, from 0 to 1, or `None` if there are none.
     pub fn share_flushed(&self) -> Option<f64> {
         self.frozen.map(|frozen| frozen.done)
     }
@@ -163,17 +169,18 @@ impl Memtable {
         self.frozen.iter_mut().for_each(|frozen| frozen.done = done);
     }
 
-    /// The frozen layers and their mark.
+    /// Returns the frozen layers and the WAL position of their last batch, if there are any.
     pub fn frozen(&self) -> Option<(Vec<Arc<Layer>>, Mark)> {
         self.frozen.map(|Frozen { layers, mark, .. }| (self.layers[..layers].to_vec(), mark))
     }
 
-    /// The flushed rows.
+    /// Returns the flushed tables.
     pub fn tables(&self) -> Arc<Tables> {
         self.tables.clone()
     }
 
-    /// The flushed rows are `tables` now. With `has_frozen` these have all frozen layers, durably.
+    /// Installs `tables` as the new flushed state. If `has_frozen` is set, they durably contain all frozen layers,
+    /// which are then dropped.
     pub fn flushed(&mut self, tables: Arc<Tables>, has_frozen: bool) {
         if has_frozen {
             let frozen = self.frozen.take().expect("a flush has ended");

@@ -1,9 +1,9 @@
-//! Reads a file with an older layout, and the journal of format 6, without a write to them.
+//! Read-only access to data files with an older block layout, and to the WAL of format 6.
 //!
 //! ```text
-//! formats 1 to 4    the blocks of redb
-//! formats 5 to 9    checksum, block, checksum, block, ...
-//! the journal of 6  today's head, and one segment of today's records
+//! formats 1 to 4     redb's blocks, without checksums
+//! formats 5 to 9     checksum, block, checksum, block, ...
+//! WAL of format 6    the current header, and a single segment of records in the current encoding
 //! ```
 
 use std::{
@@ -36,28 +36,28 @@ use crate::{
     env::{DAMAGED, Disk, File, ReadFault},
 };
 
-/// The first bytes of a file without checksums.
+/// The magic number at the start of a plain redb file, which has no block checksums.
 const REDB_MAGIC: [u8; 4] = *b"redb";
 
-/// Bytes of the only segment of the journal.
+/// The size in bytes of the single WAL segment in format 6.
 const SEGMENT_BYTES: usize = 1 << 20;
 const JOURNAL_BYTES: u64 = (HEAD_BYTES + SEGMENT_BYTES) as u64;
 
-/// A file of format 6, with the batches of its journal.
+/// An open file of format 6, with the batches from its WAL applied on top.
 pub(super) struct OldFile {
     pub path: PathBuf,
     pub view: View,
-    /// A mark after all its batches, which no record of the journal follows.
+    /// The WAL position for the migrated file. It comes after all old batches, and no old WAL record is valid after it.
     pub next_mark: Mark,
     database: Database,
 }
 
-/// The format of a file with an older layout.
+/// Returns the format version of a file that has an older block layout.
 pub(in crate::engine) fn format_of<F: File>(file: F, path: &Path) -> Result<u64, EngineError> {
     attach(file, path).map(|(_, format)| format)
 }
 
-/// Bytes that the journal gains, so that it has two segments of `segment_bytes`.
+/// Returns the number of bytes by which a WAL of format 6 must grow to hold two segments of `segment_bytes`.
 pub(super) fn journal_growth(segment_bytes: usize) -> u64 {
     (2 * segment_bytes).saturating_sub(SEGMENT_BYTES) as u64
 }
@@ -79,7 +79,7 @@ impl OldFile {
         Ok(OldFile { path: path.to_owned(), view, next_mark, database })
     }
 
-    /// Bytes of all keys and values, with redb's index of them. Reads all pages.
+    /// Returns the total size in bytes of all keys and values, plus redb's metadata for them. Reads all pages.
     pub fn bytes_of_rows(&self) -> Result<u64, EngineError> {
         let transaction = self.database.begin_write().map_err(EngineError::disk)?;
         let stats = transaction.stats().map_err(EngineError::disk)?;
@@ -87,7 +87,8 @@ impl OldFile {
         Ok(stats.stored_bytes() + stats.metadata_bytes())
     }
 
-    /// Appends zeros to the journal. They are written, since a commit must need no free space.
+    /// Extends the WAL to two segments. The zeros are actually written, because a commit must never need to allocate
+    /// disk space.
     pub fn grow_journal<D: Disk>(&self, disk: &D, segment_bytes: usize) -> io::Result<()> {
         let (journal, end) = (disk.open(&beside(&self.path))?, JOURNAL_BYTES + journal_growth(segment_bytes));
         let zeros = vec![0; SEGMENT_BYTES];
@@ -97,14 +98,14 @@ impl OldFile {
         journal.sync()
     }
 
-    /// Gives the journal the length of format 6 again.
+    /// Truncates the WAL back to its length in format 6.
     pub fn shrink_journal<D: Disk>(&self, disk: &D) -> io::Result<()> {
         disk.open(&beside(&self.path))?.set_len(JOURNAL_BYTES)
     }
 }
 
-/// The changes of the batches after `held`, and the mark of the last batch. In format 6 a file's mark has the checksum
-/// that the segment begins with, so the segment may also have batches up to `held`.
+/// Reads the WAL, and returns the changes of the batches after `held` and the position of the last batch. In format 6,
+/// `held` has the checksum that seeds the start of the segment, so the segment may also contain batches up to `held`.
 fn read_journal<D: Disk>(disk: &D, path: &Path, held: Mark) -> Result<(Layer, Mark), EngineError> {
     let error = |why: &str| EngineError::Disk(format!("{}: {why}", path.display()));
     let mut bytes = vec![0; JOURNAL_BYTES as usize];
@@ -122,7 +123,7 @@ fn read_journal<D: Disk>(disk: &D, path: &Path, held: Mark) -> Result<(Layer, Ma
     Ok((changes, last))
 }
 
-/// Opens redb on the file, and reads its format.
+/// Opens the file with redb, and returns the database and its format version.
 fn attach<F: File>(file: F, path: &Path) -> Result<(Database, u64), EngineError> {
     let open = || {
         let blocks = Blocks::new(file).map_err(EngineError::disk)?;
@@ -140,20 +141,21 @@ fn attach<F: File>(file: F, path: &Path) -> Result<(Database, u64), EngineError>
     })
 }
 
-/// redb's storage in an older layout. redb writes a few blocks when it opens and closes a file; they stay in memory.
+/// A redb storage backend for the older block layouts that never modifies the file. redb writes a few blocks when it
+/// opens and closes a database, and those writes are kept in memory.
 #[derive(Debug)]
 struct Blocks<F> {
     file: F,
-    /// Bytes of the checksum before each block.
+    /// The size in bytes of the checksum before each block; zero if the file has no checksums.
     sum_bytes: usize,
     changes: Mutex<Changes>,
 }
 
 #[derive(Debug)]
 struct Changes {
-    /// Blocks that redb sees.
+    /// The length of the file as redb sees it, in blocks.
     count: usize,
-    /// Blocks of the file that redb has not cut off.
+    /// The number of blocks of the real file that redb has not truncated away.
     in_file: usize,
     written: BTreeMap<usize, Vec<u8>>,
 }
@@ -219,7 +221,7 @@ impl<F: File> StorageBackend for Blocks<F> {
         let mut at = offset as usize;
         while !data.is_empty() {
             let (number, within) = (at / BLOCK_BYTES, at % BLOCK_BYTES);
-            // A free block may be torn, so one that is replaced as a whole is not read.
+            // Skip the read if the whole block is overwritten: a free block may be torn and fail its checksum.
             let is_whole = within == 0 && data.len() >= BLOCK_BYTES;
             let mut block = if is_whole { vec![0; BLOCK_BYTES] } else { self.block(number, Unwritten::AreSound)? };
             at += io::Read::read(&mut data, &mut block[within..])?;

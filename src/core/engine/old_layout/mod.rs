@@ -1,16 +1,16 @@
-//! Reads files of data format 6, whose blocks and journal have another layout, and copies them to the plain layout.
-//! Only [`crate::migrate`] starts such a copy, and it supplies the conversion of the rows.
+//! Reads files of data format 6, whose blocks and WAL have an older layout, and copies them to the plain layout. Only
+//! [`crate::migrate`] starts such a copy, and it supplies the row conversion.
 //!
-//! Each file is copied into a new one beside it. When all copies are durable, each takes the name of its original. The
-//! old journal stays: it grows to today's length first, which an older build ignores, and none of its records follows
-//! the mark of the new file.
+//! Each file is copied to a new file in the same directory. Once all copies are durable, each is renamed over its
+//! original. The old WAL file is reused. It is first extended to the current length, which an older build ignores, and
+//! none of its records is valid after the WAL position stored in the new file.
 //!
 //! Invariants:
-//! - until its rename a file and its journal have all their data in format 6, and after it in today's format
-//!   (test `a_power_cut_at_any_step_of_a_migration_loses_nothing`);
-//! - no file is renamed before all are copied, so a full disk leaves a folder that the older build opens
+//! - a file and its WAL hold all their data in format 6 until the rename, and in the current format afterwards (test
+//!   `a_power_cut_at_any_step_of_a_migration_loses_nothing`);
+//! - no file is renamed until all are copied, so a full disk leaves a data directory that the older build can open
 //!   (test `a_full_disk_refuses_a_migration_and_keeps_the_old_files`);
-//! - memory does not grow with the data, but for redb's map of free pages (by construction).
+//! - memory use does not grow with the data, except for redb's map of free pages (by construction).
 
 mod file;
 
@@ -31,39 +31,39 @@ use super::{
 };
 use crate::env::Disk;
 
-/// The only format with an older layout that a release has written.
+/// The only released format version that has an older block layout.
 pub const FORMAT: u64 = 6;
 
-/// Bytes of rows in one transaction of the copy. redb keeps a list of each transaction's pages in memory.
+/// Bytes of rows copied per transaction. This bounds memory, because redb keeps a list of each transaction's pages.
 const TRANSACTION_BYTES: usize = 64 << 20;
 
-/// The pages of a file take up to this multiple of the bytes of its rows.
+/// Upper bound on the ratio between the size of a file's pages and the size of its rows.
 const PAGE_FACTOR: u64 = 2;
 
-/// Bytes of a new file without rows, about.
+/// The approximate size in bytes of a new, empty file.
 const EMPTY_BYTES: u64 = 1 << 20;
 
-/// The rows of a table, in ascending order.
+/// An iterator over the rows of a table, in ascending key order.
 pub type Rows<'a> = Box<dyn Iterator<Item = Result<(Vec<u8>, Vec<u8>), EngineError>> + 'a>;
 
 /// Converts the rows of an old file.
 pub trait Convert {
-    /// The rows that `table` has in the copy of the file `old`.
+    /// Returns the converted rows to write to `table` in the new file, given a view of the `old` file.
     fn rows<'a>(&'a self, old: &'a View, table: Table) -> Result<Rows<'a>, EngineError>;
 }
 
-/// A file of a data folder.
+/// A file in the data directory that may need to be migrated.
 pub struct Part<'a> {
-    /// Its name in the folder.
+    /// The file's name within the data directory.
     pub name: &'static str,
-    /// The conversion of its rows.
+    /// The converter for the file's rows.
     pub converter: &'a dyn Convert,
-    /// Bytes of a segment of its journal in today's format.
+    /// The WAL segment size in bytes that the file has after the migration.
     pub segment_bytes: usize,
 }
 
-/// Copies those `parts` of `folder` that exist and have format 6. The caller holds the folder's lock. It blocks: call
-/// it through [`Disk::offload`].
+/// Migrates each file of `parts` that exists in the data directory and has format 6. The caller must hold the
+/// directory's lock. This function blocks, so call it through [`Disk::offload`].
 pub fn copy_files<D: Disk>(disk: &D, folder: &Path, parts: &[Part]) -> Result<(), EngineError> {
     let names = disk.list(folder).map_err(EngineError::disk)?;
     let mut old = Vec::new();
@@ -73,7 +73,7 @@ pub fn copy_files<D: Disk>(disk: &D, folder: &Path, parts: &[Part]) -> Result<()
             old.push((OldFile::open(disk, &path)?, part));
         }
     }
-    // An interrupted migration may still hold space.
+    // Free any space that an interrupted migration still occupies.
     old.iter().for_each(|(file, _)| undo(disk, file));
     let (least, most) = space_needed(&old)?;
     let available = disk.space(folder).map_err(EngineError::disk)?.available;
@@ -95,7 +95,7 @@ pub fn copy_files<D: Disk>(disk: &D, folder: &Path, parts: &[Part]) -> Result<()
     paths.iter().try_for_each(|path| replace(disk, path))
 }
 
-/// The free bytes that the copies take: at least, and at most.
+/// Returns lower and upper bounds on the free disk space in bytes that the copies need.
 fn space_needed(old: &[(OldFile, &Part)]) -> Result<(u64, u64), EngineError> {
     old.iter().try_fold((0, 0), |(least, most), (file, part)| {
         let (rows, journal) = (file.bytes_of_rows()?, file::journal_growth(part.segment_bytes));
@@ -103,13 +103,14 @@ fn space_needed(old: &[(OldFile, &Part)]) -> Result<(u64, u64), EngineError> {
     })
 }
 
-/// Frees the space of an incomplete migration. An error is ignored: both builds open the file without this step.
+/// Frees the space used by an incomplete migration. Errors are ignored, because both the old and the new build can open
+/// the file without this cleanup.
 fn undo<D: Disk>(disk: &D, old: &OldFile) {
     let _ = disk.remove(&aside(&old.path));
     let _ = old.shrink_journal(disk);
 }
 
-/// Prepares all that the file needs in today's format, but for its name.
+/// Writes the converted copy of a file and extends its WAL, so that only the rename remains.
 fn copy<D: Disk>(disk: &D, old: &OldFile, part: &Part) -> Result<(), EngineError> {
     old.grow_journal(disk, part.segment_bytes).map_err(EngineError::disk)?;
     make_aside(disk, &old.path, |database| {

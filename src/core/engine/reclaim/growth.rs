@@ -1,23 +1,26 @@
-//! Lets flushes grow with the file. Each flush saves the state of redb's allocator, so with a fixed number of rows for a
-//! flush, the cost of a load would grow with the square of its size.
+//! Scales the size of a flush with the size of the data file. Every flush saves the state of redb's allocator, so with
+//! a fixed number of rows per flush, the cost of a bulk load would be quadratic in its size.
 //!
-//! The number of rows is limited to keep the space of a flush within the disk's reserve. So flushes grow only while the
-//! disk has ample space. If another program takes that, the flush leaves its keys in a run, as a start does.
+//! The row limit exists to keep the space that a flush needs within the disk reserve, so flushes grow only while the
+//! disk has ample free space. If another program takes that space, the flush leaves its keys in a sorted run, as a
+//! checkpoint at startup does.
 
 use crate::{
     engine::{Sizes, tree::backend::BLOCK_BYTES},
     threshold::{Threshold, threshold},
 };
 
-/// A flush takes its usual number of keys once more for so many bytes of the file.
+/// The growth factor increases by one for every this many bytes of the data file.
 const FILE_BYTES: Threshold<u64> = threshold!("flush-growth-bytes", 2 << 30);
-/// The memory of a key beside its bytes must not exceed that of a segment by much.
+/// The minimum number of segment bytes per key. This caps growth, so that the per-key memory overhead does not greatly
+/// exceed the size of a segment.
 const KEY_BYTES_MIN: usize = 64;
-/// Free pages for each row of a grown segment: it stands for two keys, each of which may split a page, and two segments
-/// wait. The rest is for the time until the next look at the disk.
+/// The free pages required for each row of a grown segment. A row represents two keys, each of which may split a page,
+/// and two segments may be pending. The rest is a margin for the time until free space is next checked.
 const PAGES_PER_ROW: u64 = 16;
 
-/// The factor by which a segment takes more of the users' keys, if the disk has so many `spare_bytes` beyond its reserve.
+/// Returns the multiplier on the number of user keys that a segment may hold. `spare_bytes` is the free disk space
+/// beyond the reserve.
 pub fn factor(sizes: &Sizes, file_bytes: u64, spare_bytes: u64) -> usize {
     let by_file = 1 + file_bytes / FILE_BYTES.get();
     let by_space = spare_bytes / (sizes.segment_rows as u64).saturating_mul(PAGES_PER_ROW * BLOCK_BYTES as u64);

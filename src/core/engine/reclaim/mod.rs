@@ -1,6 +1,7 @@
-//! The *slack* of an engine: the bytes that its files occupy, less those that its live rows need. New rows can use the
-//! slack, or [shrinking](crate::engine::reclaim::shrink) can give it back to the disk. So this one figure tells a store
-//! how full its disk is, and tells the [`Reclaimer`] when to shrink.
+//! Decides when to reclaim disk space. The *slack* of an engine is the space that its files occupy, minus the space
+//! that its live rows need. New rows can reuse the slack, or a [shrink job](crate::engine::reclaim::shrink) can return
+//! it to the file system. So a store uses this one figure to determine how full its disk is, and the [`Reclaimer`] uses
+//! it to decide when to shrink.
 
 pub mod growth;
 pub mod shrink;
@@ -28,52 +29,55 @@ use crate::{
     threshold::{Threshold, threshold},
 };
 
-/// Extents with at most this share of live bytes are collected while shrinking.
+/// A shrink job garbage-collects the extents whose live fraction is at most this.
 const LIVE_SHARE: f64 = 0.75;
-/// The slack must have grown by this part of the files before they are shrunk again.
+/// The files are shrunk again only after the slack has grown by their size divided by this number.
 const GROWN_PART: u64 = 16;
-/// The rows are being deleted in bulk if they lose this part between two looks.
+/// A bulk deletion is assumed to be in progress if the live bytes fall by more than one part in this many between two
+/// checks.
 const FALLING_PART: u64 = 256;
-/// An engine is calm after so many looks without a flush.
+/// The number of consecutive checks without a flush after which an engine counts as lightly loaded. After as many
+/// checks without a change in the backlog, it counts as idle.
 const CALM_LOOKS: u32 = 3;
-/// So many removed rows are worth a flush of an idle engine. Scans pass over them until the tree has lost them.
+/// The number of pending deletions that justifies flushing an idle engine. Scans have to skip them until they reach the
+/// B-tree.
 const REMOVALS_MIN: Threshold<u64> = threshold!("flushed-removals", 1024);
-/// Passing over so many removed rows costs about as much as the flush of one row.
+/// Skipping this many deleted rows in a scan costs about as much as flushing one row.
 const PASSES_PER_ROW: u64 = 8;
 
-/// The parts of an engine that a [`Reclaimer`] looks at.
+/// The components of an engine that a [`Reclaimer`] inspects.
 pub struct Parts<'a> {
     pub tree: &'a mut Tree,
     pub backlog: Backlog,
-    /// Counts the users' removals in the backlog, which takes time.
+    /// Counts the deletions of user keys in the backlog. It is a callback because counting is expensive.
     pub count_removals: &'a dyn Fn() -> u64,
     pub remedies: &'a Remedies,
     pub health: &'a Health,
 }
 
-/// Decides when an engine shrinks.
+/// Decides when an engine should shrink its files.
 #[derive(Clone, Copy, Debug)]
 pub struct Reclaimer {
     slack_bytes_max: u64,
     reserve: u64,
-    /// The least slack since the last shrinking. Another one would not get that back either.
+    /// The lowest slack in bytes seen since the last shrink job. Another job could not reclaim this much either.
     floor: u64,
-    /// The last flush, and the looks since it.
+    /// The number of the last flush, and the number of checks since it changed.
     last_flush: (u64, u32),
-    /// The rows in memory at the last look, and the looks since that number has changed.
+    /// The backlog in rows at the last check, and the number of checks since it changed.
     last_rows: (u64, u32),
-    /// The rows for which the last shrinking has worked, until the next look.
+    /// The live size that the last shrink job was based on. The next check consumes it.
     shrunk_for: Option<Live>,
-    /// The last shrinking has postponed its rewrite.
+    /// Whether the last shrink job postponed its rewrite of the file.
     is_rewrite_postponed: bool,
-    /// The live rows at the last look.
+    /// The live size at the last check.
     last_live: Live,
-    /// See [`growth`].
+    /// The current multiplier on the user keys per flush, see [`growth`].
     growth: usize,
 }
 
 impl Reclaimer {
-    /// For `limits.file-slack-max` and `limits.disk-reserve`.
+    /// Creates a reclaimer from the settings `limits.file-slack-max` and `limits.disk-reserve`, both in bytes.
     pub fn new(slack_bytes_max: u64, reserve: u64) -> Reclaimer {
         Reclaimer {
             slack_bytes_max,
@@ -88,12 +92,13 @@ impl Reclaimer {
         }
     }
 
-    /// The [factor](growth::factor) that the last look has found.
+    /// Returns the flush [growth factor](growth::factor) computed by the last check.
     pub(super) fn growth(&self) -> usize {
         self.growth
     }
 
-    /// See [`Engine::look_for_slack`](super::Engine::look_for_slack).
+    /// Measures the slack, and returns it with the shrink job that is due, if any. Implements
+    /// [`Engine::look_for_slack`](super::Engine::look_for_slack).
     pub(super) fn look<D: Disk>(
         &mut self,
         mut engine: Parts,
@@ -101,7 +106,7 @@ impl Reclaimer {
         path: &Path,
         live: Option<Live>,
     ) -> Result<(u64, Option<Shrinking>), EngineError> {
-        // A disk that cannot be measured does not count as full.
+        // If the free space cannot be measured, assume that the disk is not full.
         let available = disk.space(folder_of(path)).map_or(u64::MAX, |space| space.available);
         let (slack, due) = self.decide(&mut engine, (disk, path), live, available)?;
         let spare_bytes = available.saturating_sub(self.reserve);
@@ -135,13 +140,15 @@ impl Reclaimer {
             None => return Ok((0, None)),
         };
         if pages_before == 0 && is_short {
-            // A start knows nothing of the free pages, and a full disk cannot do without them.
+            // After a restart the number of free pages is unknown. A nearly full disk depends on them, so count them.
             calibrate(tree, *backlog, live, tree.bytes_used()?)?;
         } else if pages != pages_before {
-            // The file grows when it has no free page, and a rewrite leaves none.
+            // A file whose size has just changed has no free pages: it grows only when it runs out, and a rewrite
+            // leaves none.
             calibrate(tree, *backlog, live, pages)?;
         }
-        // Rows that were deleted during a shrinking need another one.
+        // Compute the floor from the live size that the last job used, so that rows deleted during that job count as
+        // new slack and can trigger another one.
         if let Some(earlier) = self.shrunk_for.take() {
             self.floor = Usage::of(tree, disk, path, earlier, pages)?.slack;
         }
@@ -151,21 +158,23 @@ impl Reclaimer {
         let is_idle = count_same(&mut self.last_rows, backlog.rows) == CALM_LOOKS;
         let shrinking = |live_share| Some(Shrinking::new(live, self.slack_bytes_max, self.reserve, live_share));
         let growth = slack - self.floor;
-        // Below half of the reserve no deletion comes but in a snapshot, so only new slack is worth the space of a
-        // flush.
+        // With less than half of the reserve free, deletions arrive only in raft snapshots. So only new slack is worth
+        // the space that a flush needs.
         if is_short {
             let has_gain =
                 available >= self.reserve / 2 || available >= flush_bytes(*backlog, self.reserve) && growth > 0;
             return Ok((slack, shrinking(LIVE_SHARE_IF_SHORT).filter(|_| has_gain)));
         }
-        // The floor includes the slack that this rewrite would return, so there may be no growth.
+        // Check a postponed rewrite separately. The floor includes the slack that it would reclaim, so the growth test
+        // below might never fire.
         if self.is_rewrite_postponed && !may_postpone(tree, pages, available, self.reserve) {
             return Ok((slack, shrinking(LIVE_SHARE)));
         }
-        // A rewrite during a large deletion would copy the rows that are about to go.
+        // Detect a bulk deletion: a rewrite during one would copy rows that are about to be deleted.
         let live_before = std::mem::replace(&mut self.last_live, live).rows;
         let is_falling = live.rows < live_before - live_before / FALLING_PART;
-        // Under load the flushes collect garbage by themselves, at a third of the cost.
+        // Under load, shrink only if over half of the space is slack: regular flushes collect garbage at a third of the
+        // cost.
         if growth > self.slack_bytes_max.max(occupied / GROWN_PART) && (is_calm || slack > occupied / 2 && !is_falling)
         {
             return Ok((slack, shrinking(LIVE_SHARE)));
@@ -175,7 +184,7 @@ impl Reclaimer {
         Ok((slack, is_due.then(Shrinking::flush_only)))
     }
 
-    /// A shrinking is done. The next look finds what it has left.
+    /// Records that a shrink job has finished. The next check measures the slack that it left.
     pub fn has_shrunk(&mut self, shrinking: &Shrinking) {
         self.shrunk_for = shrinking.collects().then_some(shrinking.live);
         if shrinking.collects() {
@@ -184,13 +193,14 @@ impl Reclaimer {
     }
 }
 
-/// Gives the number of calls since `value` has changed.
+/// Records `value`, and returns the number of calls since it last changed.
 fn count_same((last, count): &mut (u64, u32), value: u64) -> u32 {
     *count = if std::mem::replace(last, value) == value { count.saturating_add(1) } else { 0 };
     *count
 }
 
-/// Whether scans have spent more time on removed rows than a flush of all waiting rows takes. Then it counts anew.
+/// Returns whether scans have spent more time skipping deleted rows than flushing the whole backlog would take. If so,
+/// resets the count of skipped rows.
 fn take_are_scans_slow(health: &Health, backlog: Backlog) -> bool {
     let passed = &health.passed_removals;
     let are_slow = passed.load(Ordering::Relaxed) > PASSES_PER_ROW * (backlog.rows + REMOVALS_MIN.get());

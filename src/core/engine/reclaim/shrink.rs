@@ -1,10 +1,12 @@
-//! Gives the [slack](crate::engine::reclaim) of the files back to the disk, also when no further commit comes. It
-//! flushes what waits in memory, moves the deferred rows into the tree, and collects extents that a flush would leave
-//! alone. If much of redb's file is free then, it is [rewritten](crate::engine::tree::rewrite).
+//! Returns the [slack](crate::engine::reclaim) in the files to the file system, even if no further commits arrive. A
+//! shrink job flushes the memtable, merges the deferred rows into the B-tree, and garbage-collects extents that a
+//! regular flush would skip. If much of the redb file is then free, the file is
+//! [rewritten](crate::engine::tree::rewrite).
 //!
-//! A rewrite also helps against an old view. redb reuses no page while an older transaction reads, but that view stays
-//! with the old file. Such a file keeps its page cache, which redb can neither empty nor shrink. So the next rewrite is
-//! *postponed* until the old file is closed, as long as the disk has ample space.
+//! A rewrite also limits the cost of a long-lived view. redb reuses no page while an older read transaction is open,
+//! but after a rewrite that view pins only the old file. The old file keeps its page cache, which redb can neither
+//! clear nor shrink. So the next rewrite is *postponed* until the old file is closed, as long as the disk has ample
+//! space.
 
 use std::path::Path;
 
@@ -25,22 +27,24 @@ use crate::{
     probe::probe,
 };
 
-/// A file is rewritten if it is larger than its copy by this part of the copy.
+/// A file is rewritten only if its wasted space exceeds the estimated size of the copy divided by this number.
 const WASTED_PART: u64 = 3;
 
-/// Whether the rewrite of a file that occupies `pages` bytes may wait for old files to be closed. The disk must keep
-/// room for the copy while the file grows, and stay well above the 1.25 reserves at which a store ends its views.
+/// Returns whether the rewrite of a file that occupies `pages` bytes can wait until previously replaced files are
+/// closed. The disk must keep room for the copy while the file grows, and stay well above 1.25 times the reserve, where
+/// a store drops its views.
 pub(super) fn may_postpone(tree: &Tree, pages: u64, available: u64, reserve: u64) -> bool {
     tree.bytes_of_old_files() > 0 && available / 2 > reserve.saturating_add(pages)
 }
 
-/// The progress of [`Engine::shrink`](crate::engine::Engine::shrink).
+/// A job that shrinks an engine's files. Each call of [`Engine::shrink`](crate::engine::Engine::shrink) advances it by
+/// one step.
 #[derive(Clone, Copy, Debug)]
 pub struct Shrinking {
     pub(super) live: Live,
     slack_bytes_max: u64,
     reserve: u64,
-    /// Extents with at most this share of live bytes are collected. `None` if it only flushes.
+    /// The job garbage-collects the extents whose live fraction is at most this. `None` if the job only flushes.
     live_share: Option<f64>,
     remedy: Remedy,
     step: Step,
@@ -51,20 +55,20 @@ enum Step {
     EndSegment,
     Begin,
     Collect {
-        /// The last flush before it began.
+        /// The last flush that had started when the job began.
         began: FlushNumber,
-        /// The last flush whose rows have to reach the tree.
+        /// The last flush whose deferred rows must reach the B-tree before the job can proceed.
         awaited: FlushNumber,
     },
     Rewrite,
-    /// It is done, except for the rewrite.
+    /// The job has finished, but its rewrite of the file was postponed.
     Postponed,
     Done,
 }
 
 impl Shrinking {
-    /// Collects the extents with at most `live_share` of live bytes. redb's file is rewritten if that frees more than
-    /// `slack_bytes_max`, while the disk keeps half of `reserve` beside the copy.
+    /// Creates a job that garbage-collects the extents whose live fraction is at most `live_share`. It then rewrites
+    /// the redb file if that frees more than `slack_bytes_max`, and if half of `reserve` stays free alongside the copy.
     pub fn new(live: Live, slack_bytes_max: u64, reserve: u64, live_share: f64) -> Shrinking {
         Shrinking {
             live,
@@ -76,12 +80,12 @@ impl Shrinking {
         }
     }
 
-    /// Only moves all waiting rows into the tree.
+    /// Creates a job that only moves all unflushed and deferred rows into the B-tree.
     pub(super) fn flush_only() -> Shrinking {
         Shrinking { live_share: None, ..Shrinking::new(Live::default(), 0, 0, 0.0) }
     }
 
-    /// It also does the work that a scrub has asked for.
+    /// Makes the job also perform the repair that a scrub has requested.
     pub(super) fn with_remedy(self, remedy: Remedy) -> Shrinking {
         Shrinking { remedy, ..self }
     }
@@ -90,7 +94,7 @@ impl Shrinking {
         self.live_share.is_some()
     }
 
-    /// Whether nothing is left to do.
+    /// Returns whether the job has finished.
     pub fn is_done(&self) -> bool {
         matches!(self.step, Step::Postponed | Step::Done)
     }
@@ -100,9 +104,9 @@ impl Shrinking {
     }
 }
 
-/// The steps, which the engine calls.
+/// The steps of a shrink job, which the engine drives.
 impl Shrinking {
-    /// Whether the segment in use has to end before [`Self::advance`].
+    /// Returns whether the engine must close the active WAL segment before it calls [`Self::advance`].
     pub(in crate::engine) fn needs_segment_end(&self) -> bool {
         self.step == Step::EndSegment
     }
@@ -111,7 +115,8 @@ impl Shrinking {
         self.step = Step::Begin;
     }
 
-    /// Begins the next flush, or does a part of the rewrite. No flush may be under way.
+    /// Starts the job's next flush, or performs one step of the rewrite. Must not be called while a flush is in
+    /// progress.
     pub(in crate::engine) fn advance<D: Disk>(
         &mut self,
         tree: &mut Tree,
@@ -128,9 +133,10 @@ impl Shrinking {
         Ok(())
     }
 
-    /// Tells the scrub of the work that is done.
+    /// Clears the scrub's pending flush request, if this job has completed it.
     pub(in crate::engine) fn report(&self, remedies: &Remedies) {
-        // A rewrite may have ended for lack of space, so it counts only where its file is replaced.
+        // A requested rewrite is not cleared here, because the job may have abandoned it for lack of space. It is
+        // cleared when the file is replaced.
         if self.is_done() && self.remedy == Remedy::Flush {
             remedies.end(Remedy::Flush);
         }
@@ -144,8 +150,8 @@ impl Shrinking {
         began: FlushNumber,
         awaited: FlushNumber,
     ) -> Result<Step, EngineError> {
-        // Copies may free nothing: an old view keeps the collected extents, and so does a file without holes. So they
-        // must leave the space that the flush of later deletions needs.
+        // Relocating values may free nothing: an old view pins the collected extents, and a file system without holes
+        // keeps them too. So leave enough space to flush later deletions.
         let needed = self.reserve / 4 + (tree.sizes().segment_bytes as u64).min(self.reserve / 4);
         let has_space = disk.space(folder_of(path)).map_err(EngineError::disk)?.available >= needed;
         planted!(CollectIntoLastSpace, let has_space = true);
@@ -161,7 +167,8 @@ impl Shrinking {
         Ok(Step::Collect { began, awaited })
     }
 
-    /// The next flush may need `flush_bytes` of free space.
+    /// Starts, continues or abandons the rewrite of the redb file. `flush_bytes` is the free space that the next flush
+    /// may need.
     fn rewrite<D: Disk>(
         &self,
         tree: &mut Tree,
@@ -172,12 +179,12 @@ impl Shrinking {
         let before = occupied(disk, path)?;
         let available = disk.space(folder_of(path)).map_err(EngineError::disk)?.available;
         if !tree.is_rewriting() {
-            // Below five eighths of its reserve a store takes no writes, however much slack it has. Only the rewrite
-            // can end that, so it may take all but the space for a flush.
+            // With less than five eighths of its reserve free, a store rejects writes however much slack it has. Only a
+            // rewrite can resolve that, so it may use all space except what a flush needs.
             let kept = if available < self.reserve / 8 * 5 { flush_bytes } else { self.reserve / 2 };
             let rows = rows_in_tree(tree, self.live)?;
             let needed = PAGES_PER_ROWS * rows;
-            // The copy has full leaves, so it is no less dense than this file has ever been.
+            // The copy has full leaves, so it is at least as dense as this file has ever been.
             let copy = (rows as f64 * tree.density()) as u64;
             let slack_max = if available < self.reserve { self.reserve / 16 } else { u64::MAX };
             let is_wasteful = before.saturating_sub(copy) > self.slack_bytes_max.min(slack_max).max(copy / WASTED_PART);
@@ -188,7 +195,7 @@ impl Shrinking {
                 if is_repair {
                     remedies.await_space(kept + needed);
                 }
-                // A checkpoint may have ended a copy.
+                // Remove the partial copy that remains if a checkpoint aborted an earlier rewrite.
                 let removed = disk.open(&aside(path)).map_or(Ok(()), |_| disk.remove(&aside(path)));
                 removed.map_err(EngineError::disk)?;
                 return Ok(if is_postponed { Step::Postponed } else { Step::Done });
@@ -198,7 +205,7 @@ impl Shrinking {
         if available < flush_bytes {
             tree.abandon_rewrite();
             if self.remedy == Remedy::Rewrite {
-                // The copy has taken more than was estimated, so the next one waits for more than this one had.
+                // The copy needed more space than estimated, so the next attempt waits for more than this one had.
                 remedies.await_space(available + occupied(disk, &aside(path))? + self.reserve / 2);
             }
             return disk.remove(&aside(path)).map(|()| Step::Done).map_err(EngineError::disk);

@@ -1,9 +1,10 @@
-//! Long values whose hash is wrong. A read of one fails with [`EngineError::DamagedValue`], and the engine goes on. It
-//! lists the value until its owner has brought the right bytes from another replica, which are written in place. That
-//! changes no row, so it also heals older views.
+//! Repairs corrupt values in the value log. A read of a value whose hash does not match fails with
+//! [`EngineError::DamagedValue`], but the engine keeps running. The value stays on a list until the engine's owner
+//! fetches the correct bytes from another replica, and they are written in place. A repair changes no row, so it also
+//! fixes older views.
 //!
-//! Invariant: a listed value lies in an extent that is not released, so a repair overwrites no other value. A reader
-//! lists it while its view holds the extent, and the release of an extent takes its values off the list
+//! Invariant: a listed value lies in an extent that has not been released, so a repair never overwrites another value.
+//! A reader lists a value while its view pins the extent, and releasing an extent removes its values from the list
 //! (test `a_copy_repairs_a_value_for_old_views_too`).
 
 pub mod salvage;
@@ -26,29 +27,31 @@ use super::{
 };
 use crate::{planted, probe::probe};
 
-/// A damaged value of [`Table::Data`].
+/// A corrupt value of [`Table::Data`] in the value log.
 #[derive(Clone, Debug)]
 pub struct DamagedValue {
-    /// Its key.
+    /// The key that the value belongs to.
     pub key: Bytes,
     pointer: ValuePointer,
-    /// That of the row with its newer head, if it has one.
+    /// The summary of the row combined with its newer header, if it has one.
     joined: Option<Outline>,
 }
 
 impl DamagedValue {
-    /// The hash of the right value, for [`Engine::find_copy`](super::Engine::find_copy).
+    /// Returns the hash of the correct value, to pass to [`Engine::find_copy`](super::Engine::find_copy) on another
+    /// store.
     pub fn hash(&self) -> u64 {
         self.outline().hash
     }
 
-    /// The first bytes of the right value. The tree has them, so they are sound.
+    /// Returns the first bytes of the correct value. They come from the pointer in the B-tree, so the corruption does
+    /// not affect them.
     pub fn start(&self) -> Bytes {
         let Outline { start, bytes, .. } = self.outline();
         Bytes::copy_from_slice(&start[..bytes.min(start.len())])
     }
 
-    /// Tells it from other damaged values of the same key.
+    /// Returns the value's offset in the value log, which distinguishes it from other corrupt values of the same key.
     pub fn offset(&self) -> u64 {
         self.pointer.offset
     }
@@ -57,13 +60,13 @@ impl DamagedValue {
         self.pointer.outline()
     }
 
-    /// That of the row as a command finds it.
+    /// Returns the summary of the row as a command sees it, that is, with its newer header if it has one.
     pub(crate) fn visible_outline(&self) -> Outline {
         self.joined.unwrap_or_else(|| self.outline())
     }
 }
 
-/// The search for damaged values and their copies, in the state after one commit.
+/// Looks up corrupt values, and intact copies for other stores, in the state as of one commit.
 pub struct Repair<'a> {
     health: &'a Health,
     tables: Arc<Tables>,
@@ -86,7 +89,7 @@ impl<'a> Repair<'a> {
     fn joined_outline(&self, key: &[u8]) -> Option<Outline> {
         let head = match layers::find(&self.layers, Table::Heads, key) {
             Some(change) => change.clone(),
-            // The engine keeps an error of the disk.
+            // A disk error can be ignored here, because the engine has already recorded it.
             None if self.tables.heads > Some(0) => self.tables.get(Table::Heads, &Key::new(key)).ok()?,
             None => None,
         };
@@ -113,8 +116,8 @@ impl<'a> Repair<'a> {
     }
 }
 
-/// Writes the record of a damaged value again, and says whether that has worked. No extent is released while the caller
-/// holds the `tree`.
+/// Rewrites the value log record of a corrupt value, and returns whether the repair succeeded. The caller holds the
+/// lock on `tree`, so no extent can be released meanwhile.
 pub fn write_again(
     tree: &Tree,
     health: &Health,

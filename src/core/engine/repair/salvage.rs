@@ -1,5 +1,6 @@
-//! Reads the files of an engine that cannot be opened, since its journal or its [runs] are damaged. Both have newer
-//! rows than the tree, so the result may lack writes, and says for which keys. Nothing is committed.
+//! Reads what it can from an engine that cannot be opened because its WAL or its [runs] are corrupt. Both hold newer
+//! rows than the B-tree, so the result may lack recent writes, and reports the key range that is affected. Nothing is
+//! committed.
 
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 
@@ -24,22 +25,23 @@ use crate::{
     types::KeyRange,
 };
 
-/// The pieces of runs, by flush and number.
+/// The chunks of the stored runs, by flush number and chunk number.
 type Pieces = BTreeMap<(u64, u32), Vec<u8>>;
 
-/// The readable rows of damaged files.
+/// The rows that can still be read from an engine's corrupt files.
 pub struct Salvage {
     view: View,
-    /// The keys whose last writes may be missing.
+    /// The key range in which the latest writes may be missing, or `None` if nothing was lost.
     pub outdated: Option<KeyRange>,
     health: Arc<Health>,
-    /// The view reads through it.
+    /// Keeps the database open, because `view` reads from it.
     _database: Database,
 }
 
 impl Salvage {
-    /// Reads the engine at `path`. redb reads nothing after an error, and writes its header whenever it opens a file.
-    /// So each attempt takes a `new_disk`, which should keep writes from the real one.
+    /// Salvages the engine at `path`. redb refuses all reads after an error, so the file is opened several times, each
+    /// time on a disk from `new_disk`. redb also writes its header on every open, so that disk should keep writes away
+    /// from the real one.
     pub fn open<D: Disk>(new_disk: impl Fn() -> D, path: &Path) -> Result<Salvage, EngineError> {
         let open = |health| reattach(new_disk().open(path).map_err(EngineError::disk)?, CACHE_BYTES, health);
         let health = Arc::<Health>::default();
@@ -51,7 +53,7 @@ impl Salvage {
             let (mut before, mut behind) = (Pieces::new(), Pieces::new());
             let has_gap = read_pieces(&open(Arc::default())?, false, &mut before).is_err();
             if has_gap {
-                // It ends at the damage, too.
+                // Read backwards from the end. This also fails at the corruption, so ignore the error.
                 let _ = read_pieces(&open(Arc::default())?, true, &mut behind);
             }
             let sliced = before.keys().chain(behind.keys()).filter(|(_, nth)| *nth == LAST_PIECE);
@@ -73,7 +75,7 @@ impl Salvage {
         Ok(Salvage { view, outdated, health, _database: database })
     }
 
-    /// The rows; `None` once a read has met a damaged page.
+    /// Returns a view of the salvaged rows, or `None` once a read has hit a corrupt page.
     pub fn view(&self) -> Option<View> {
         self.health.error().is_none().then(|| self.view.clone())
     }
@@ -88,7 +90,7 @@ fn read_pieces(database: &Database, is_backwards: bool, pieces: &mut Pieces) -> 
     Ok(())
 }
 
-/// The bytes of each flush, and whether they begin with its first piece.
+/// Concatenates the chunks of each run. Returns, for each flush, whether its first chunk is present, and the bytes.
 fn join(pieces: Pieces) -> BTreeMap<u64, (bool, Vec<u8>)> {
     let mut runs = BTreeMap::new();
     for ((flush, nth), piece) in pieces {
@@ -97,14 +99,15 @@ fn join(pieces: Pieces) -> BTreeMap<u64, (bool, Vec<u8>)> {
     runs
 }
 
-/// The whole rows of these runs. A piece may begin and end inside a row.
+/// Decodes the complete rows of these partial runs. A chunk may start or end in the middle of a row.
 fn rows_of(runs: &BTreeMap<u64, (bool, Vec<u8>)>) -> Vec<Row<'_>> {
     let mut all = Vec::new();
     for (flush, (has_start, bytes)) in runs {
         let from = |start: usize| {
             let mut rest = &bytes[start..];
             let rows = Vec::from_iter(std::iter::from_fn(|| Row::take(&mut rest).filter(|row| row.flush.0 == *flush)));
-            // The rows of a run ascend. A run without its start has its end, so they fill the rest exactly.
+            // If the start of the run is lost, its end is intact. So accept an offset only if the rows parsed from
+            // there are sorted and end exactly at the end of the run.
             let end = start + rows.iter().map(Row::bytes).sum::<usize>();
             (*has_start || end == bytes.len() && rows.is_sorted_by_key(|row| row.key)).then_some(rows)
         };
@@ -113,7 +116,8 @@ fn rows_of(runs: &BTreeMap<u64, (bool, Vec<u8>)>) -> Vec<Row<'_>> {
     all
 }
 
-/// The keys of the rows that are missing between these two. Those of other flushes may be any.
+/// Returns the key range of the rows that were lost between two recovered rows. Unless both are from the same flush,
+/// any key may be affected.
 fn between(before: Option<&Row>, behind: Option<&Row>) -> KeyRange {
     match before.zip(behind).filter(|(before, behind)| before.flush == behind.flush) {
         Some((before, behind)) => KeyRange { start: [before.key, &[0]].concat(), end: behind.key.to_vec() },

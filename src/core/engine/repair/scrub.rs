@@ -1,7 +1,8 @@
-//! Damage that no read meets. redb answers from its cache, and a journal is read only at a start, so such damage would
-//! wait for a restart, when other nodes may have some too. A scrub therefore checks all blocks of redb's file, and has
-//! the file [rewritten](crate::engine::tree::rewrite) if one is wrong. That repairs a block that is cached or free, and
-//! meets any other. The scrub also has the journal flushed, so that no start needs its old records.
+//! Finds corruption that ordinary reads would not detect. redb serves reads from its cache, and the WAL is read only at
+//! startup, so such corruption would stay hidden until a restart, when other nodes may be corrupt too. A scrub
+//! therefore verifies every block of the redb file, and requests a [rewrite](crate::engine::tree::rewrite) if one is
+//! corrupt. The rewrite repairs a block that is cached or free, and runs into any other corrupt block. A scrub also
+//! requests a flush, so that no restart depends on old WAL records.
 
 use std::{
     io,
@@ -21,17 +22,19 @@ use crate::{
     probe::probe,
 };
 
-/// The result of reading a part of redb's file past redb, so that no error ends the engine.
+/// The result of verifying a range of blocks in the redb file. The read bypasses redb, so an error does not stop the
+/// engine.
 #[derive(Debug)]
 pub struct Blocks {
-    /// The offset of the next part, if there is one.
+    /// The offset at which to continue, or `None` at the end of the file.
     pub next: Option<u64>,
-    /// The error with the first [`ReadFault`](crate::env::ReadFault). Its block may be a free one.
+    /// The first error with a [`ReadFault`](crate::env::ReadFault), if any. The affected block may be a free one.
     pub fault: Option<io::Error>,
 }
 
 impl Blocks {
-    /// Reads about `bytes` of the file at `path` from `offset` on. The fault may be any error of a read.
+    /// Reads and verifies about `bytes` of the file at `path`, starting at `offset`. Any read error is returned in
+    /// `fault`, whether or not it indicates corruption.
     pub(in crate::engine) fn read<D: Disk>(disk: &D, path: &Path, offset: u64, bytes: u64) -> io::Result<Blocks> {
         let file = Backend::new(disk.open(path)?, Arc::default());
         let left = file.len()?.saturating_sub(offset);
@@ -43,7 +46,7 @@ impl Blocks {
     }
 }
 
-/// The work that a scrub has asked for. Each includes the one before it.
+/// The repair work that a scrub requests. Each variant includes the work of the previous one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Remedy {
     None,
@@ -51,11 +54,11 @@ pub enum Remedy {
     Rewrite,
 }
 
-/// The remedy that is due. The scrub asks for it, and a shrinking does it.
+/// The pending repair work of an engine. A scrub requests it, and a shrink job performs it.
 #[derive(Default)]
 pub struct Remedies {
     due: AtomicU8,
-    /// The free bytes that it waits for; zero unless it has found fewer.
+    /// The free disk space in bytes that the pending repair is waiting for, or zero if it is not short of space.
     space_awaited: AtomicU64,
 }
 
@@ -64,9 +67,10 @@ impl Remedies {
         [Remedy::None, Remedy::Flush, Remedy::Rewrite][usize::from(self.due.load(Ordering::Acquire))]
     }
 
-    /// A scrub has read these blocks of the file at `path`. Gives the next offset, if there is more to check.
+    /// Handles the result of one scrub step on the file at `path`, and requests a repair if needed. Returns the next
+    /// offset if there is more to check.
     pub fn judge(&self, Blocks { next, fault }: Blocks, path: &Path) -> Option<u64> {
-        // A power cut leaves such blocks too, where a flush was writing.
+        // A bad block does not prove data loss: a power failure during a flush also leaves torn free blocks.
         if let Some(error) = fault {
             probe!(Engine, "a scrub finds a wrong block, and has the file rewritten");
             let path = path.display();
@@ -75,7 +79,8 @@ impl Remedies {
             return None;
         }
         if next.is_none() {
-            // A block that an earlier scrub could not read is readable again, or was overwritten.
+            // The whole file is intact, so any block that an earlier scrub could not read has recovered or been
+            // overwritten.
             self.end(Remedy::Rewrite);
             self.ask_for(Remedy::Flush);
         }
@@ -86,7 +91,7 @@ impl Remedies {
         self.due.fetch_max(remedy as u8, Ordering::AcqRel);
     }
 
-    /// This remedy is not needed any more. A stronger one stays due.
+    /// Clears the pending repair if it equals `done`. A stronger repair stays pending.
     pub fn end(&self, done: Remedy) {
         if self.due.compare_exchange(done as u8, Remedy::None as u8, Ordering::AcqRel, Ordering::Acquire).is_ok() {
             self.await_space(0);

@@ -1,5 +1,5 @@
-//! Searches a [file of long values](crate::engine::value_log) without its tree, for files that were set aside as
-//! damaged. A value's hash proves that it is the right one, so nothing else in the file has to be sound.
+//! Searches the [value log](crate::engine::value_log) of quarantined files for specific values, without using the
+//! B-tree. A matching hash proves that a value is the right one, so the rest of the file may be corrupt.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,21 +17,22 @@ use crate::{
     env::{File, ReadFault},
 };
 
-/// Bytes that are read apart when a piece has a bad sector.
+/// The unit in bytes in which a range is reread after a read error, to isolate the bad sectors.
 const BLOCK_BYTES: usize = 4096;
 
-/// A row that is looked for.
+/// Identifies a row to search for in a value log.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ValueId {
-    /// Its key.
+    /// The key of the row.
     pub key: Bytes,
-    /// Of key and row.
+    /// The hash of the key and the row, see [`row_hash`].
     pub hash: u64,
-    /// Its head, if that is known. The file may have the same value under [another head](crate::engine::heads).
+    /// The row's header, or empty if it is unknown. The file may hold the same value under [a different
+    /// header](crate::engine::heads).
     pub head: Bytes,
 }
 
-/// The values that are looked for.
+/// A search for a set of values in a value log.
 pub struct ValueSearch {
     wanted: BTreeMap<Bytes, BTreeSet<ValueId>>,
     key_lengths: BTreeSet<usize>,
@@ -39,7 +40,7 @@ pub struct ValueSearch {
 }
 
 impl ValueSearch {
-    /// A search for all these values at once. `head_of` gives the head of a row.
+    /// Creates a search for all `ids` in a single pass. `head_of` extracts the header of a row.
     pub fn new(ids: impl IntoIterator<Item = ValueId>, head_of: fn(&[u8]) -> &[u8]) -> ValueSearch {
         let mut wanted = BTreeMap::<Bytes, BTreeSet<ValueId>>::new();
         for id in ids {
@@ -48,12 +49,13 @@ impl ValueSearch {
         ValueSearch { key_lengths: wanted.keys().map(Bytes::len).collect(), wanted, head_of }
     }
 
-    /// The wanted values whose records begin in `piece`, with the bytes in the file that follow their heads.
+    /// Returns the wanted values whose records start within the byte range `piece`. Each comes with the file range of
+    /// its bytes after the header.
     pub fn find(&self, file: &dyn File, piece: Range<u64>) -> io::Result<Vec<(ValueId, Range<u64>)>> {
         let (length, longest_key) = (file.len()?, self.key_lengths.last().copied().unwrap_or(0));
         let bytes = read(file, piece.start..length.min(piece.end + (HEAD_BYTES + longest_key) as u64))?;
         let mut found = Vec::new();
-        // Each byte may begin a record: following the lengths would lose all records behind a damaged one.
+        // Try every offset as the start of a record: following the lengths would lose all records after a corrupt one.
         for (at, head) in bytes.windows(HEAD_BYTES).take((piece.end - piece.start) as usize).enumerate() {
             let number =
                 |from: usize| u32::from_le_bytes(head[from..from + 4].try_into().expect("four bytes")) as usize;
@@ -76,7 +78,7 @@ impl ValueSearch {
     }
 }
 
-/// These bytes of `file`, with zeros for its bad sectors.
+/// Reads `range` from `file`, substituting zeros for bad sectors.
 fn read(file: &dyn File, range: Range<u64>) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; range.end.saturating_sub(range.start) as usize];
     if file.read_at(range.start, &mut bytes).is_ok() {

@@ -1,4 +1,4 @@
-//! Recounts what the tree keeps in memory from its files. It reads all rows, so only tests call it.
+//! Checks the tree's in-memory bookkeeping against its files. The check reads all rows, so only tests call it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,7 @@ use crate::engine::{
 };
 
 impl Tree {
-    /// Panics if the extents, their live bytes, the deferred rows or the index are not those of the files.
+    /// Panics if the extents, their live bytes, the deferred rows or the index do not match the files.
     pub fn audit(&self) -> Result<(), EngineError> {
         if self.is_flushing() || self.tables.values.is_none() {
             return Ok(());

@@ -1,26 +1,29 @@
-//! redb's storage: a file in which each block has a checksum.
+//! The storage backend for redb: a file in which every block has a checksum.
 //!
-//! redb checks its own checksums only when it repairs a file. A bit that flips at rest would be served. So each block
-//! has a checksum that redb does not see. A wrong checksum ends the engine, and its node replaces the files.
+//! redb verifies its own checksums only when it repairs a file, so it would serve data with a flipped bit. This backend
+//! therefore adds a checksum to each block, invisibly to redb. A checksum mismatch stops the engine, and the node
+//! replaces its files.
 //!
 //! ```text
-//! checksum of the header, header, mark     two pages
-//! 512 checksums, the 512 blocks            again and again
+//! checksum of the header, header, magic number     two pages
+//! 512 checksums, their 512 blocks                  repeated
 //! ```
 //!
 //! Invariants:
-//! - a checksum depends on the block's position, so that a misplaced block is noticed
-//!   (test `a_block_in_the_place_of_another_one_is_noticed`);
-//! - a block that was never written is all zeros, and so is its checksum. redb reads no such block, so for redb it is
-//!   a zeroed one (test `a_file_has_any_length_and_a_block_that_comes_back_is_empty`);
-//! - redb's header is the one block that is written in place. It lies with its checksum in the file's first sector, so
-//!   a power cut leaves the old pair or the new one. All other blocks are synced before anything refers to them
-//!   (test `a_commit_is_atomic_and_durable`);
-//! - a page of checksums is written in place, too. Disks write a sector as a whole, and the checksums of blocks in use
-//!   stay as they are (test `a_commit_is_atomic_and_durable`);
-//! - a checksum is in the file before its block is read, and before the next header, sync or change of the length
-//!   (test `a_sync_and_a_header_each_bring_the_checksums_into_the_file`);
-//! - all other blocks align with the pages of the system, so that a write changes no second page (by construction).
+//! - a checksum depends on the block's position, so a misplaced block is detected (test
+//!   `a_block_in_the_place_of_another_one_is_noticed`);
+//! - a block that was never written is all zeros, and so is its checksum. redb never reads such a block, so if one of
+//!   its reads finds one, the block counts as zeroed by corruption (test
+//!   `a_file_has_any_length_and_a_block_that_comes_back_is_empty`);
+//! - redb's header is the only block that is overwritten in place. It shares the file's first sector with its checksum,
+//!   so a power failure leaves either the old pair or the new one. All other blocks are synced before anything refers
+//!   to them (test `a_commit_is_atomic_and_durable`);
+//! - a page of checksums is overwritten in place too. This is safe because disks write a sector atomically, and the
+//!   checksums of blocks in use do not change (test `a_commit_is_atomic_and_durable`);
+//! - a buffered checksum is written to the file before its block is read, and before the next header write, sync or
+//!   resize (test `a_sync_and_a_header_each_bring_the_checksums_into_the_file`);
+//! - all blocks but the header are aligned with the operating system's pages, so a write dirties only one page (by
+//!   construction).
 
 use std::{
     collections::BTreeMap,
@@ -45,41 +48,41 @@ use crate::{
     threshold::{Threshold, threshold},
 };
 
-/// Bytes of a block: one page of redb's, or a part of a larger one.
+/// The size in bytes of a checksummed block, which is one redb page or part of a larger one.
 pub const BLOCK_BYTES: usize = 4096;
 
-/// Bytes of a checksum.
+/// The size of a block checksum in bytes.
 pub const SUM_BYTES: usize = 8;
 
-/// Blocks whose checksums fill one block.
+/// The number of blocks in a group, chosen so that their checksums fill exactly one block.
 const GROUP: usize = BLOCK_BYTES / SUM_BYTES;
 
-/// Checksums that wait in memory, about.
+/// The approximate limit on the number of checksums that are buffered in memory.
 const UNWRITTEN_MAX: Threshold<usize> = threshold!("unwritten-checksums", 8 * GROUP);
 
-/// Bytes of the header with its checksum, and of the mark behind them.
+/// The size of the area at the start of the file that holds redb's header, its checksum and the magic number.
 const HEAD_BYTES: usize = 2 * BLOCK_BYTES;
 
-/// Shows that the file has this layout. It follows the header.
+/// The magic number that identifies this block layout. It is stored right after redb's header.
 const MARK: [u8; 8] = *b"MKV-0010";
 const MARK_AT: usize = SUM_BYTES + BLOCK_BYTES;
 
-/// The position in redb's header of four numbers: the pages of a region's head and of its data, the full regions, and
-/// the pages of data in the last region. Check this again when redb is upgraded.
+/// The offset in redb's header of four numbers: the header pages per region, the data pages per region, the number of
+/// full regions, and the data pages in the last region. Check this again when upgrading redb.
 const LAYOUT_AT: usize = 16;
 
-/// Adapts a [`File`] to redb.
+/// Adapts a [`File`] to redb's storage interface, adding a checksum to every block.
 #[derive(Debug)]
 pub struct Backend<F: File> {
     file: F,
     health: Arc<Health>,
-    /// Checksums that the file lacks, by their positions. redb writes its pages one by one and in no order, and
-    /// neighbours share a write here.
+    /// Checksums that are not yet written, by file offset. redb writes its pages one at a time and in no particular
+    /// order, so buffering lets adjacent checksums share one write.
     unwritten: Mutex<BTreeMap<usize, [u8; SUM_BYTES]>>,
     wide_reads: Mutex<WideReads>,
 }
 
-/// Whether a file lacks the mark of this layout, as those before format 10 do.
+/// Returns whether a non-empty file lacks the magic number of this layout, as files from before format 10 do.
 pub fn has_older_layout<F: File>(file: &F) -> io::Result<bool> {
     let (length, mut mark) = (file.len()?, [0; MARK.len()]);
     if length >= HEAD_BYTES as u64 {
@@ -88,7 +91,7 @@ pub fn has_older_layout<F: File>(file: &F) -> io::Result<bool> {
     Ok(length > 0 && mark != MARK)
 }
 
-/// Bytes on the disk for so many blocks.
+/// Returns the length in bytes of a file that holds this many blocks, including their checksums.
 fn length_of(blocks: usize) -> usize {
     match blocks {
         0 => 0,
@@ -97,12 +100,12 @@ fn length_of(blocks: usize) -> usize {
     }
 }
 
-/// The bytes on the disk for `bytes` of redb's.
+/// Converts a size as redb sees it to the size on disk, including checksums.
 pub fn on_disk(bytes: u64) -> u64 {
     length_of(bytes as usize / BLOCK_BYTES) as u64
 }
 
-/// The positions of a block and its checksum on the disk.
+/// The file offsets of a block and of its checksum.
 struct Position {
     sum: usize,
     block: usize,
@@ -114,7 +117,8 @@ fn position(block: usize) -> Position {
     Position { sum: start + nth * SUM_BYTES, block: start + (1 + nth) * BLOCK_BYTES }
 }
 
-/// Blocks that lie behind each other on the disk, as their checksums do. The header is alone.
+/// Splits `blocks` into ranges in which both the blocks and their checksums are contiguous on disk. The header block
+/// forms a range of its own.
 fn runs(blocks: Range<usize>) -> impl Iterator<Item = Range<usize>> {
     let mut next = blocks.start;
     std::iter::from_fn(move || {
@@ -126,23 +130,24 @@ fn runs(blocks: Range<usize>) -> impl Iterator<Item = Range<usize>> {
 }
 
 fn sum(block: usize, bytes: &[u8]) -> u64 {
-    // Zero is the checksum of a block that was never written.
+    // Never return zero, which is reserved for blocks that were never written.
     xxh3_64_with_seed(bytes, block as u64).max(1)
 }
 
-/// The checksums of the blocks from `first` on.
+/// Returns the concatenated checksums of `blocks`, the first of which has the block number `first`.
 fn sums(first: usize, blocks: &[u8]) -> Vec<u8> {
     let blocks = blocks.as_chunks::<BLOCK_BYTES>().0.iter().enumerate();
     blocks.flat_map(|(nth, bytes)| sum(first + nth, bytes).to_le_bytes()).collect()
 }
 
-/// Whether a reader may meet blocks that were never written.
+/// Whether a read accepts blocks that were never written, or reports them as corrupt.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Unwritten {
     AreSound,
     AreDamage,
 }
 
+/// Verifies `blocks` against their checksums. `first` is the number of the first block.
 pub fn check(first: usize, blocks: &[u8], sums: &[u8], unwritten: Unwritten) -> io::Result<()> {
     let (sums, _) = sums.as_chunks::<SUM_BYTES>();
     for (nth, (bytes, found)) in blocks.as_chunks::<BLOCK_BYTES>().0.iter().zip(sums).enumerate() {
@@ -168,7 +173,7 @@ impl<F: File> Backend<F> {
         self.unwritten.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Writes all checksums that the file lacks.
+    /// Writes all buffered checksums to the file.
     fn write_sums(&self) -> io::Result<()> {
         let mut unwritten = self.unwritten();
         for run in Vec::from_iter(&*unwritten).chunk_by(|(a, _), (b, _)| **a + SUM_BYTES == **b) {
@@ -178,6 +183,7 @@ impl<F: File> Backend<F> {
         Ok(())
     }
 
+    /// Records any error in [`Health`], because redb may swallow it, and converts the result for redb.
     fn kept<T>(&self, result: io::Result<T>) -> Result<T, BackendError> {
         result.inspect_err(|error| self.health.keep(EngineError::io(error))).map_err(BackendError::Io)
     }
@@ -189,8 +195,8 @@ impl<F: File> Backend<F> {
         Ok(1 + groups * GROUP + rest.saturating_sub(1))
     }
 
-    /// Fails if the file is shorter than redb's header says. redb syncs a longer file before that header, and a header
-    /// before it shortens the file.
+    /// Fails if the file is shorter than redb's header says. Such a file is corrupt, because redb syncs a file
+    /// extension before it writes the header, and syncs the header before it truncates the file.
     pub fn check_length(&self) -> io::Result<()> {
         let (blocks, mut header) = (self.blocks()?, [0; BLOCK_BYTES]);
         if blocks > 0 {
@@ -205,7 +211,7 @@ impl<F: File> Backend<F> {
         Ok(())
     }
 
-    /// Reads whole blocks.
+    /// Reads whole blocks starting at block number `first`, and verifies their checksums.
     pub fn read_blocks(&self, first: usize, out: &mut [u8], unwritten: Unwritten) -> io::Result<()> {
         for run in runs(first..first + out.len() / BLOCK_BYTES) {
             let part = &mut out[(run.start - first) * BLOCK_BYTES..(run.end - first) * BLOCK_BYTES];
@@ -227,7 +233,8 @@ impl<F: File> Backend<F> {
         Ok(())
     }
 
-    /// The offset and length to read for cold blocks.
+    /// Returns the offset and length to read for uncached blocks. A long scan may widen the read to include
+    /// neighbouring blocks.
     #[cold]
     fn widen(&self, (offset, bytes): (u64, usize)) -> (u64, usize) {
         if OnMiss::current() != OnMiss::ReadWide {
@@ -237,7 +244,8 @@ impl<F: File> Backend<F> {
         (read.start, (read.end - read.start) as usize)
     }
 
-    /// The first of these offsets and lengths is in no cache. It returns only if the read is to wait for the disk.
+    /// Handles a cache miss. `needed` lists the offsets and lengths that the read needs, of which the first is
+    /// uncached. Returns only if the read may block; otherwise unwinds out of redb.
     #[cold]
     fn miss(&self, needed: &[(u64, usize)]) {
         self.health.note_miss();
@@ -249,7 +257,7 @@ impl<F: File> Backend<F> {
         }
     }
 
-    /// Writes whole blocks.
+    /// Writes whole blocks starting at block number `first`. Checksums are buffered, except that of the header.
     fn write_blocks(&self, first: usize, data: &[u8]) -> io::Result<()> {
         for run in runs(first..first + data.len() / BLOCK_BYTES) {
             let part = &data[(run.start - first) * BLOCK_BYTES..(run.end - first) * BLOCK_BYTES];
@@ -267,7 +275,8 @@ impl<F: File> Backend<F> {
         Ok(())
     }
 
-    /// Calls `work` with the blocks around `length` bytes from `offset` on, and the place of these bytes in them.
+    /// Reads the blocks that cover `length` bytes at `offset`. Calls `work` with the first block's number, the blocks,
+    /// and the range of the requested bytes within them.
     fn around(
         &self,
         offset: u64,
@@ -285,7 +294,8 @@ impl<F: File> Backend<F> {
         self.write_sums()?;
         let before = self.blocks()?;
         if blocks < before && blocks > 1 {
-            // The blocks that go may come back, as zeros. Their checksums are in a block that may stay.
+            // Zero the checksums of the truncated blocks. If the file grows again, those blocks come back as zeros, but
+            // the page that holds their checksums may have survived.
             let gone = runs(blocks..before).next().expect("some go");
             self.file.write_at(position(gone.start).sum as u64, &vec![0; gone.len() * SUM_BYTES])?;
         }
@@ -309,7 +319,8 @@ impl<F: File> StorageBackend for Backend<F> {
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         if is_aligned(offset, out.len()) {
             let read = self.read_blocks(offset as usize / BLOCK_BYTES, out, Unwritten::AreDamage);
-            // redb reads nothing more after an error, and perhaps nobody needs the page that was read ahead.
+            // Do not report a fault during read-ahead: redb refuses all reads after an error, and this page may never
+            // be needed.
             if read.as_ref().is_err_and(|error| ReadFault::of(error).is_some() && OnMiss::current().reads_ahead()) {
                 cold_pages::leave_redb();
             }
@@ -334,8 +345,8 @@ impl<F: File> StorageBackend for Backend<F> {
         if is_aligned(offset, data.len()) {
             return self.kept(self.write_blocks(offset as usize / BLOCK_BYTES, data));
         }
-        // A part of a block, as the header is, needs a read first. redb's readers also write buffered pages, under a
-        // mutex that an unwinding would poison, so that read waits even for a reader that otherwise does not.
+        // A partial block, such as the header, must be read before it is written. That read must block even on a
+        // non-blocking thread: redb's readers also write out buffered pages, under a mutex that unwinding would poison.
         let write = || {
             self.around(offset, data.len(), Unwritten::AreSound, |first, blocks, bytes| {
                 blocks[bytes].copy_from_slice(data);
@@ -350,7 +361,7 @@ impl<F: File> StorageBackend for Backend<F> {
 mod tests {
     use super::*;
 
-    /// A file in memory, whose blocks all count as cold.
+    /// An in-memory file that reports every block as uncached.
     #[derive(Debug, Default)]
     struct Memory(Mutex<Vec<u8>>);
 
@@ -403,7 +414,7 @@ mod tests {
         let mut read = vec![0; 8];
         backend.read(BLOCK_BYTES as u64 - 4, &mut read).unwrap();
         assert_eq!(read, b"\0abcdef\x03");
-        // A bit of the third block, and then one of the checksum of a block that was never written.
+        // Flip a bit in the third block, and then one in the checksum of a block that was never written.
         for (at, block) in [(position(2).block + 100, 2), (position(3).sum + 1, 3)] {
             backend.file.0.lock().unwrap()[at] ^= 4;
             let error = backend.read_blocks(block, &mut [0; BLOCK_BYTES], Unwritten::AreSound).unwrap_err();
@@ -448,7 +459,7 @@ mod tests {
         }
     }
 
-    /// Writes across the ends of groups, and lengths that end in them.
+    /// Covers writes that cross the boundary of a checksum group, and file lengths that end inside a group.
     #[test]
     fn a_file_has_any_length_and_a_block_that_comes_back_is_empty() {
         let block = |n: usize| vec![n as u8 | 1; BLOCK_BYTES];

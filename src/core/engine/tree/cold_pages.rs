@@ -1,15 +1,17 @@
-//! Reads of redb that do not wait for the disk, and the way to have many of its pages under way at once. redb offers
-//! neither, so this file relies on two facts of its source. Check them again when redb is upgraded.
+//! Non-blocking reads and concurrent prefetching of *cold* (uncached) redb pages. redb offers neither, so this module
+//! relies on two details of its implementation. Check them again when upgrading redb.
 //!
-//! 1. After an error of its backend redb reads nothing more, so the backend cannot report a cold page as an error. It
-//!    unwinds instead. A read transaction has changed nothing by then, and holds no lock that this could poison.
-//!    It does hold one while it writes buffered pages to make room in the cache, so a write of the backend never unwinds.
-//! 2. A lookup compares its key with the separators of each branch on its way. The least of them that is not below the
-//!    key is the end of the page that it reads next, and the greatest below the key is the end of the page before. So a
-//!    key type that notes its comparisons finds either neighbour of a leaf, before that leaf has arrived.
+//! 1. redb refuses all reads after a backend error, so the backend cannot report a cold page as an error. It unwinds
+//!    the stack instead. At that point a read transaction has changed nothing, and holds no lock that unwinding could
+//!    poison. It does hold a lock while it writes out buffered pages to make room in the cache, so a backend write
+//!    never unwinds.
+//! 2. A lookup compares its key with the separator keys of each branch on its path. The smallest separator that is not
+//!    below the key is the upper bound of the next page to be read, and the largest one below the key is the upper
+//!    bound of the preceding page. So a key type that records its comparisons can find either neighbour of a leaf
+//!    before that leaf has been read.
 //!
-//! Invariant: an interrupted read leaves redb usable, and a scan has many leaves under way
-//! (test `a_cold_scan_and_a_cold_flush_wait_for_few_of_their_reads`).
+//! Invariant: an interrupted read leaves redb usable, and a scan has many leaf reads in flight (test
+//! `a_cold_scan_and_a_cold_flush_wait_for_few_of_their_reads`).
 
 use std::{
     cell::{Cell, RefCell},
@@ -25,38 +27,42 @@ use crate::{
     types::{KeyRange, Order},
 };
 
-/// Pages that [`Pages::prefetch`] has under way. The system must keep them until the next round takes them.
+/// Maximum number of page reads that [`Pages::prefetch`] has in flight. The page cache must retain these pages until
+/// the next round uses them.
 const PAGES_AT_ONCE: usize = 128;
-/// Times that it waits for them at most: once for each level of the tree, and for reads that end out of order.
+/// Maximum number of times that a prefetch waits for one group of pages: once per level of the B-tree, plus a margin
+/// for reads that complete out of order.
 const ROUNDS_MAX: usize = 8;
-/// A lookup in a cached leaf finds only the next row. So many lookups count as one leaf.
+/// The number of lookups in cached leaves that count as one leaf of read-ahead. Such a lookup advances by only one row.
 const LOOKUPS_PER_LEAF: usize = 32;
-/// A scan that needs fewer leaves would waste most of a wide read.
+/// Minimum read-ahead in leaves for which a scan uses wide reads. A shorter scan would waste most of a wide read.
 const WIDE_LEAVES_MIN: usize = 8;
-/// A scan looks no further ahead than so many cached leaves in a row.
+/// Read-ahead with wide reads stops after this many consecutive cached leaves.
 const CACHED_LEAVES_MAX: usize = 2;
 
 thread_local! {
     static ON_MISS: Cell<OnMiss> = const { Cell::new(OnMiss::Wait) };
-    /// The side of its key on which a lookup of a [`Pages`] notes the [`BOUND`].
+    /// The direction in which a lookup through [`Pages`] records the neighbouring key in [`BOUND`].
     static SIDE: Cell<Order> = const { Cell::new(Order::Ascending) };
-    /// The nearest key on that side which the last lookup has met. An equal key counts as above.
+    /// The nearest stored key in the direction [`SIDE`] that the last lookup compared with. An equal key counts as
+    /// greater.
     static BOUND: RefCell<Option<Vec<u8>>> = const { RefCell::new(None) };
 }
 
-/// What the backend does at a page that is in no cache.
+/// What the redb backend does when a page is not cached.
 #[derive(Clone, Copy, PartialEq)]
 pub enum OnMiss {
+    /// Block until the page has been read.
     Wait,
-    /// It unwinds.
+    /// Abort the read by unwinding out of redb.
     Leave,
-    /// It lets the system begin the read, and unwinds.
+    /// Start reading the page in the background, and unwind out of redb.
     ReadAhead,
-    /// The same, and the read may take in the [neighbours](super::wide_reads) of the page.
+    /// Start a background read that may include the page's [neighbours](super::wide_reads), and unwind out of redb.
     ReadWide,
 }
 
-/// The payload of that unwinding.
+/// The payload with which the backend unwinds out of redb at an uncached page.
 struct ColdPage;
 
 impl OnMiss {
@@ -68,7 +74,8 @@ impl OnMiss {
         matches!(self, OnMiss::ReadAhead | OnMiss::ReadWide)
     }
 
-    /// Runs a `read` of a read transaction. `None` if it has met a cold page, after which its iterators are useless.
+    /// Runs `read`, which uses a read transaction, with this policy. Returns `None` if it was aborted at an uncached
+    /// page, in which case its iterators must be discarded.
     #[inline]
     pub fn run<T>(self, read: impl FnOnce() -> T) -> Option<T> {
         let outer = ON_MISS.replace(self);
@@ -82,12 +89,12 @@ impl OnMiss {
     }
 }
 
-/// Returns to [`OnMiss::run`]. It is no panic: no hook runs, and nothing is printed.
+/// Unwinds out of redb to the enclosing [`OnMiss::run`]. Unlike a panic, this runs no hook and prints nothing.
 pub fn leave_redb() -> ! {
     resume_unwind(Box::new(ColdPage))
 }
 
-/// To redb this is `&[u8]`. Its comparisons set [`BOUND`].
+/// A key type that redb treats as `&[u8]`, but whose comparisons record the nearest stored key in [`BOUND`].
 #[derive(Debug)]
 struct NotingKey;
 
@@ -121,7 +128,7 @@ impl redb::Value for NotingKey {
 impl redb::Key for NotingKey {
     fn compare(wanted: &[u8], stored: &[u8]) -> Ordering {
         let order = wanted.cmp(stored);
-        // A search only narrows, so the last such key is the nearest.
+        // A search only narrows its range, so the last key compared on this side is the nearest.
         if order.is_le() == (SIDE.get() == Order::Ascending) {
             BOUND.with_borrow_mut(|bound| stored.clone_into(bound.get_or_insert_default()));
         }
@@ -129,14 +136,14 @@ impl redb::Key for NotingKey {
     }
 }
 
-/// A table, opened to bring its pages into the caches.
+/// A redb table opened only to load its pages into the caches.
 pub struct Pages(ReadOnlyTable<NotingKey, &'static [u8]>);
 
-/// The result of a lookup that does not wait.
+/// The result of a non-blocking lookup.
 struct Lookup {
     is_cold: bool,
-    /// Ascending, the keys up to this one lead to the same page. Descending, those above it do. `None` if all further
-    /// keys do.
+    /// The boundary of the page that the lookup reached. In ascending order, keys up to this one lead to the same page;
+    /// in descending order, keys above it do. `None` if all remaining keys do.
     bound: Option<Vec<u8>>,
 }
 
@@ -148,7 +155,7 @@ impl Pages {
         transaction.open_table(TableDefinition::new(table.name())).map(Pages).map_err(EngineError::disk)
     }
 
-    /// Begins to read the first cold page on the way to `key`.
+    /// Looks up `key` without blocking, and starts a background read of the first uncached page on its path.
     fn look_up(&self, key: &[u8], order: Order, on_miss: OnMiss) -> Result<Lookup, EngineError> {
         SIDE.set(order);
         let found = on_miss.run(|| self.0.get(key).map(drop));
@@ -156,19 +163,20 @@ impl Pages {
         Ok(Lookup { is_cold: found.transpose().map_err(EngineError::disk)?.is_none(), bound })
     }
 
-    /// Begins to read about so many of the first `leaves` that a scan of `range` needs.
+    /// Starts background reads of about the first `leaves` leaves that a scan of `range` needs.
     pub fn read_ahead(&self, range: &KeyRange, order: Order, leaves: usize) -> Result<(), EngineError> {
         let on_miss = if leaves >= WIDE_LEAVES_MIN { OnMiss::ReadWide } else { OnMiss::ReadAhead };
         let mut key = order.beginning(range).to_vec();
         let mut lookups_left = leaves * LOOKUPS_PER_LEAF;
         let mut cached = 0;
-        // No key leads to the end of all keys. That scan waits for its last leaf, and reads ahead from there.
+        // A descending scan from an unbounded end has no key to look up. It blocks on its first leaf, and reads ahead
+        // from there.
         while lookups_left > 0 && (order == Order::Ascending || !key.is_empty()) {
             let Lookup { is_cold, bound: Some(bound) } = self.look_up(&key, order, on_miss)? else { break };
             probe!(Engine, is_cold && key != order.beginning(range), "a scan has several leaves under way");
             lookups_left = lookups_left.saturating_sub(if is_cold { LOOKUPS_PER_LEAF } else { 1 });
             cached = if is_cold { 0 } else { cached + 1 };
-            // A wide read has brought the next leaves, and each of their rows would cost a lookup.
+            // Stop if a wide read has already loaded the next leaves, because each of their rows would cost a lookup.
             if on_miss == OnMiss::ReadWide && cached > CACHED_LEAVES_MAX * LOOKUPS_PER_LEAF {
                 break;
             }
@@ -183,7 +191,7 @@ impl Pages {
         Ok(())
     }
 
-    /// Reads the leaves of `keys`, which ascend, side by side.
+    /// Loads the leaves that hold `keys` concurrently. `keys` must be sorted.
     pub fn prefetch(&self, mut keys: Vec<&[u8]>) -> Result<(), EngineError> {
         for _ in 0..ROUNDS_MAX * keys.len().div_ceil(PAGES_AT_ONCE) {
             let (mut cold, mut pages, mut rest) = (Vec::new(), 0, &keys[..]);
@@ -198,7 +206,8 @@ impl Pages {
                 }
                 rest = &rest[same_page..];
             }
-            // The others were begun earlier. They stay in the list, since their cold page may have been a branch.
+            // Block only on the last read, since the others were started earlier. Their keys stay in the list, because
+            // the missing page may have been a branch rather than the leaf.
             let Some(last) = cold.pop() else { break };
             let waited = self.0.get(last).map(drop);
             BOUND.take();

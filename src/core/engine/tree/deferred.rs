@@ -1,13 +1,16 @@
-//! Rows of [`Table::Data`](crate::engine::Table::Data) that are flushed, and wait for their turn in the B-tree. In a
-//! large tree each row of a flush would change a page of its own. So a flush saves its rows side by side, as a run, and
-//! moves only a slice of the waiting rows into the tree: neighbours, which share pages.
+//! *Deferred* rows are rows of [`Table::Data`](crate::engine::Table::Data) that have been flushed, but not yet merged
+//! into the B-tree. In a large tree, every row of a flush would dirty a different page. So a flush saves its rows
+//! sequentially as a sorted *run*, and moves only one *slice* of all deferred rows into the tree. A slice consists of
+//! adjacent keys, which share pages.
 //!
-//! The slices go through the keys in rounds. A round moves all rows that waited at its beginning, and never turns back:
-//! behind it few rows wait, and each would take a page of its own.
+//! Successive slices sweep the key space in *rounds*. A round moves all rows that were deferred when it began, and
+//! never goes back: few rows are deferred in the range that it has already swept, and each would dirty its own page.
 //!
-//! In memory a row stays in its run, which all states share. A flush makes only a new list of positions.
+//! In memory, a row stays in its run, which all versions of the tree share. A flush builds only a new list of
+//! positions.
 //!
-//! Invariant: a deferred row is at least as new as its row in the tree (test `a_commit_is_atomic_and_durable`).
+//! Invariant: a deferred row is at least as new as the row with the same key in the B-tree (test
+//! `a_commit_is_atomic_and_durable`).
 
 use std::{cmp::Reverse, ops::Range, sync::Arc};
 
@@ -21,25 +24,28 @@ use crate::{
     threshold::{Threshold, threshold},
 };
 
-/// The first and the last key of neighbours in a slice. A slice that goes round the end has two spans.
+/// The first and last key of a contiguous part of a slice. A slice that wraps around the end of the key space has two
+/// spans.
 pub type Span = (Key, Key);
 
-/// Takes the place of a value's length where a row is removed.
+/// The value length that marks a deletion.
 const REMOVED: u32 = u32::MAX;
-/// A search begins among the keys of each n-th row, which are few enough to stay in the processor's cache.
+/// The interval in rows between fence keys. A search starts with the fence keys, which are few enough to stay in the
+/// CPU cache.
 const FENCE_ROWS: Threshold<usize> = threshold!("fence-rows", 32);
 
-/// A deferred row.
+/// A row that has been flushed to a sorted run, but not yet merged into the B-tree.
 #[derive(Clone, Copy, PartialEq)]
 pub struct Row<'a> {
     pub key: &'a [u8],
-    /// As redb will have it; `None` removes the row.
+    /// The value in the form that redb will store, or `None` for a deletion.
     pub value: Option<&'a [u8]>,
-    /// The number of its flush.
+    /// The number of the flush that wrote the row.
     pub flush: FlushNumber,
 }
 
 impl<'a> Row<'a> {
+    /// Decodes the row at the start of `bytes`, and advances past it. Returns `None` if the row is incomplete.
     pub fn take(bytes: &mut &'a [u8]) -> Option<Row<'a>> {
         let flush = FlushNumber(bytes.try_get_u64_le().ok()?);
         let (key, value) = (bytes.try_get_u32_le().ok()?, bytes.try_get_u32_le().ok()?);
@@ -48,18 +54,18 @@ impl<'a> Row<'a> {
         Some(Row { key, value, flush })
     }
 
-    /// The bytes that [`Self::take`] has read.
+    /// Returns the encoded size of the row in bytes.
     pub fn bytes(&self) -> usize {
         size_of::<u64>() + 2 * size_of::<u32>() + self.key.len() + self.value.map_or(0, <[u8]>::len)
     }
 }
 
-/// The rows of one flush, one behind the other as [`Row::take`] reads them. Their keys ascend.
+/// A sorted run: the rows of one flush, encoded consecutively in ascending key order. [`Row::take`] decodes them.
 #[derive(Default)]
 pub struct Run {
     flush: FlushNumber,
     bytes: Vec<u8>,
-    /// The offset of each [`FENCE_ROWS`]-th row.
+    /// The offset of every [`FENCE_ROWS`]-th row, for binary search.
     fences: Vec<u32>,
 }
 
@@ -82,7 +88,7 @@ impl Run {
         Run { fences: run.rows().step_by(FENCE_ROWS.get()).map(|(offset, _)| offset).collect(), ..run }
     }
 
-    /// The run with these [`Self::encoded`] bytes; `None` if they end inside a row.
+    /// Decodes a run from the output of [`Self::encoded`]. Returns `None` if the bytes end in the middle of a row.
     pub fn decode(flush: FlushNumber, bytes: Vec<u8>) -> Option<Run> {
         let run = Run::of_bytes(flush, bytes);
         (run.rows().map(|(_, row)| row.bytes()).sum::<usize>() == run.bytes.len()).then_some(run)
@@ -92,7 +98,7 @@ impl Run {
         &self.bytes
     }
 
-    /// Its rows, each with its offset.
+    /// Returns the rows of the run, each with its byte offset.
     fn rows(&self) -> impl Iterator<Item = (u32, Row<'_>)> {
         self.rows_at(0)
     }
@@ -102,7 +108,7 @@ impl Run {
         std::iter::from_fn(move || Some(((self.bytes.len() - rest.len()) as u32, Row::take(&mut rest)?)))
     }
 
-    /// Its keys from `first` on.
+    /// Returns the keys of the run that are at least `first`, in ascending order.
     fn keys_from<'a>(&'a self, first: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
         let is_before = |offset: &u32| self.rows_at(*offset).next().is_some_and(|(_, row)| row.key < first);
         let offset = self.fences[..self.fences.partition_point(is_before)].last().copied().unwrap_or(0);
@@ -110,14 +116,14 @@ impl Run {
     }
 }
 
-/// The position of a row.
+/// The location of a deferred row: its run, and its byte offset in that run.
 #[derive(Clone, Copy)]
 #[repr(C, packed)]
 struct Slot {
-    /// The number of its run, see [`Deferred::first_run`].
+    /// The number of the run that contains the row, see [`Deferred::first_run`].
     run: u32,
     offset: u32,
-    /// A hash of its key, so that a search for another key reads no row.
+    /// A one-byte hash of the key, which lets a lookup skip most other rows without reading them.
     hash: u8,
 }
 
@@ -127,32 +133,35 @@ impl Slot {
     }
 }
 
-/// Rows in the order of their keys.
+/// All rows that are flushed but not yet merged into the B-tree, sorted by key.
 #[derive(Default)]
 pub struct Deferred {
-    /// All runs from that of the oldest row on. They also have rows that were moved or replaced.
+    /// All runs, starting with the one that holds the oldest deferred row. They also contain rows that have since been
+    /// merged or overwritten.
     runs: Vec<Arc<Run>>,
-    /// The number of the first of them. Numbers ascend by one, and begin anew at a start.
+    /// The number of the first run in `runs`. Runs are numbered consecutively, starting from zero at each startup.
     first_run: u32,
     slots: Vec<Slot>,
+    /// The key of every [`FENCE_ROWS`]-th slot, for binary search.
     fences: Vec<Key>,
-    /// Of the rows in `slots`.
+    /// The total encoded size in bytes of the rows in `slots`.
     bytes: usize,
-    /// The flush of the oldest row.
+    /// The flush that wrote the oldest deferred row, or `None` if no row is deferred.
     pub oldest: Option<FlushNumber>,
-    /// The flush that began the round under way.
+    /// The flush that started the current round, that is, the current sweep over the key space.
     pub round: FlushNumber,
 }
 
-/// The rows that a flush moves into the tree.
+/// The adjacent deferred rows that one flush moves into the B-tree.
 pub struct Slice {
     pub rows: Vec<(Key, Option<Bytes>)>,
     pub spans: Vec<Span>,
 }
 
 impl Deferred {
-    /// The newest row of each key in `runs`, which ascend, unless one of the `slices` has moved it. Each of those
-    /// comes with its flush.
+    /// Rebuilds the deferred rows from `runs`, which must be ordered oldest first. Keeps the newest row of each key,
+    /// unless one of the `slices` has already moved it into the B-tree. Each slice is given with the number of its
+    /// flush.
     pub fn of_runs(runs: Vec<Run>, slices: &[(FlushNumber, Span)], round: FlushNumber) -> Deferred {
         let mut all = Deferred { runs: runs.into_iter().map(Arc::new).collect(), round, ..Deferred::default() };
         let mut slots = Vec::new();
@@ -176,7 +185,7 @@ impl Deferred {
         all.with_slots(slots)
     }
 
-    /// Sets the rows, and lets go of the runs before the oldest of them.
+    /// Installs `slots` as the deferred rows, and drops the runs that precede the oldest of them.
     fn with_slots(mut self, mut slots: Vec<Slot>) -> Deferred {
         slots.shrink_to_fit();
         self.fences = slots.iter().step_by(FENCE_ROWS.get()).map(|slot| Key::new(self.row_at(*slot).key)).collect();
@@ -189,27 +198,30 @@ impl Deferred {
         self.slots.len()
     }
 
-    /// Bytes of the rows.
+    /// Returns the total encoded size of the deferred rows in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Bytes of the runs that the rows keep in memory and in redb. That is about twice as much.
+    /// Returns the total size in bytes of the runs that are retained in memory and in redb. This is about twice
+    /// [`Self::bytes`].
     pub fn bytes_of_runs(&self) -> usize {
         self.runs.iter().map(|run| run.bytes.len()).sum()
     }
 
-    /// The flush and the bytes of each of those runs.
+    /// Returns the flush number and the size in bytes of each retained run.
     pub fn runs(&self) -> impl Iterator<Item = (FlushNumber, usize)> {
         self.runs.iter().map(|run| (run.flush, run.bytes.len()))
     }
 
-    /// The keys from `first` to `last` in those runs, also of rows that were moved or replaced.
+    /// Returns the keys in `first..=last` from all retained runs, including those of rows that were merged or
+    /// overwritten.
     pub fn keys_of_runs<'a>(&'a self, first: &'a [u8], last: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
         self.runs.iter().flat_map(move |run| run.keys_from(first).take_while(move |key| *key <= last))
     }
 
-    /// Bytes of the list of rows, which no other flush shares.
+    /// Returns the memory in bytes used by the slots and fence keys. Unlike the runs, these are not shared between
+    /// versions.
     pub fn bytes_of_slots(&self) -> usize {
         size_of_val(&self.slots[..]) + size_of_val(&self.fences[..])
     }
@@ -218,7 +230,7 @@ impl Deferred {
         self.row_at(self.slots[nth])
     }
 
-    /// All rows, ascending.
+    /// Returns all deferred rows in ascending key order.
     pub fn rows(&self) -> impl Iterator<Item = Row<'_>> {
         self.slots.iter().map(|slot| self.row_at(*slot))
     }
@@ -231,19 +243,19 @@ impl Deferred {
         Row::take(&mut &self.run_of(slot).bytes[slot.offset as usize..]).expect("it was written so")
     }
 
-    /// The rows among which `key` has its place.
+    /// Returns the range of slots, between two fence keys, in which `key` would be found.
     fn near(&self, key: &Key) -> Range<usize> {
         let from = self.fences.partition_point(|fence| fence <= key).saturating_sub(1) * FENCE_ROWS.get();
         from..self.len().min(from + FENCE_ROWS.get())
     }
 
-    /// The number of rows before `key`.
+    /// Returns the number of deferred rows whose keys are less than `key`.
     fn rank(&self, key: &[u8]) -> usize {
         let near = self.near(&Key::new(key));
         near.start + self.slots[near].partition_point(|slot| self.row_at(*slot).key < key)
     }
 
-    /// The numbers of the rows with `start <= key < end`. An empty `end` is no end.
+    /// Returns the indices of the rows with `start <= key < end`. An empty `end` means unbounded.
     pub fn between(&self, start: &[u8], end: &[u8]) -> Range<usize> {
         self.rank(start)..if end.is_empty() { self.len() } else { self.rank(end) }
     }
@@ -254,8 +266,9 @@ impl Deferred {
         alike.map(|slot| self.row_at(*slot)).find(|row| row.key == &key[..])
     }
 
-    /// Adds the rows of `run`, and takes out `share` of all rows, within `least` and `most`: the next one of the round
-    /// and those behind it, round the end. Gives the rows that stay, and the slice.
+    /// Adds the rows of `run`, and removes the next slice. The slice has the fraction `share` of all rows, bounded by
+    /// `least` and `most`. It starts at the next row of the current round, and wraps around the end of the key space.
+    /// Returns the remaining rows and the slice.
     pub fn exchange(&self, run: Arc<Run>, share: f64, (least, most): (usize, usize)) -> (Deferred, Slice) {
         let flush = run.flush;
         let number = self.first_run + self.runs.len() as u32;
@@ -293,7 +306,8 @@ impl Deferred {
         (Deferred { bytes, ..left }.with_slots(all), slice)
     }
 
-    /// The number of rows from the `nth` on that come before `key`. It costs the logarithm of that number.
+    /// Counts the rows from index `nth` onwards whose keys are less than `key`. Uses exponential search, so the cost is
+    /// logarithmic in the result.
     fn count_before(&self, nth: usize, key: &[u8]) -> usize {
         let rest = &self.slots[nth..];
         let is_before = |slot: &Slot| self.row_at(*slot).key < key;
@@ -312,7 +326,8 @@ mod tests {
     use super::*;
     use crate::types::Rng;
 
-    /// The mean number of a slice's rows in a page of 64 keys, and the most flushes for which a row waits.
+    /// Simulates a series of flushes with keys from `draw`. Returns the mean number of rows that a slice writes to a
+    /// page of 64 keys, and the maximum number of flushes for which a row stays deferred.
     fn go_round(mut draw: impl FnMut(u64) -> u64) -> (usize, u64) {
         let (mut waiting, mut rows, mut pages, mut longest) = (Deferred::default(), 0, 0, 0);
         for flush in 1..200 {

@@ -1,8 +1,9 @@
-//! Finds the rows of a flush that need not be [deferred](super::deferred). Those of a load, a snapshot or a deleted range
-//! are neighbours already, so a run would only write them once more.
+//! Finds the *dense* rows of a flush, which go directly into the B-tree instead of being [deferred](super::deferred).
+//! The rows of a bulk load, a raft snapshot or a range deletion are already adjacent, so a run would only write them
+//! one more time.
 //!
-//! Invariant: no run has an older change of such a row. Nothing would show that it is replaced, so a start would bring
-//! it back (test `a_commit_is_atomic_and_durable`).
+//! Invariant: no run contains an older change to a dense row. Nothing would mark that change as superseded, so a
+//! restart would bring it back (test `a_commit_is_atomic_and_durable`).
 
 use crate::{
     engine::{
@@ -14,22 +15,26 @@ use crate::{
     types::KeyRange,
 };
 
-/// Rows that are judged together.
+/// The number of consecutive rows that are classified together as dense or scattered.
 const STRETCH_ROWS: Threshold<usize> = threshold!("dense-rows", 256);
-/// A stretch is judged by its first rows, since a deletion would otherwise read each row once more.
+/// The number of leading rows that are sampled to classify a stretch. Checking all of them would make a deletion read
+/// every row one more time.
 const SAMPLE_ROWS: usize = 16;
-/// Other rows of the tree that may lie in a stretch, beyond one for each of its own.
+/// The number of unchanged B-tree rows that may lie within a dense stretch, in addition to one for each existing row
+/// that the stretch changes.
 const STRANGERS_MAX: usize = 4;
 
-/// For each of these ascending rows of [`Table::Data`], whether it goes straight into the tree of `before`.
+/// Returns, for each of these sorted rows of [`Table::Data`], whether it is dense and should go directly into the
+/// B-tree. `before` is the state before the flush.
 pub fn find(rows: &[Row], before: &Tables) -> Result<Vec<bool>, EngineError> {
     let length = STRETCH_ROWS.get();
     let mut are_dense = vec![false; rows.len()];
-    // Scattered rows are told by the first leaf of each stretch.
+    // Prefetch only the first leaf of each stretch, which is enough to recognise scattered rows.
     before.in_tree(Table::Data).prefetch(rows.chunks_exact(length).map(|stretch| &stretch[0].1[..]).collect())?;
     let mut follows_dense = false;
     for (stretch, are_dense) in rows.chunks(length).zip(are_dense.chunks_mut(length)) {
-        // The few rows at the end of a load must not wait, or they would split a full leaf later.
+        // A short final stretch can be dense if the previous one was. Deferring the last few rows of a bulk load would
+        // split a full leaf later.
         follows_dense =
             (stretch.len() == length || follows_dense) && is_dense(&stretch[..stretch.len().min(SAMPLE_ROWS)], before)?;
         if !follows_dense {
@@ -46,7 +51,7 @@ pub fn find(rows: &[Row], before: &Tables) -> Result<Vec<bool>, EngineError> {
     Ok(are_dense)
 }
 
-/// Whether these rows change most of those that the tree has between their ends.
+/// Returns whether `stretch` changes most of the B-tree's rows between its first and last key.
 fn is_dense(stretch: &[Row], before: &Tables) -> Result<bool, EngineError> {
     let end = KeyRange::of_key(&stretch[stretch.len() - 1].1).end;
     let mut tree = before.in_tree(Table::Data).cursor(&stretch[0].1, &end);

@@ -1,5 +1,5 @@
-//! The files of an engine. redb does not create a file crash-safely, so it is created under another name and renamed
-//! when it is complete and durable.
+//! Creates, opens and replaces an engine's files. redb does not create a file crash-safely, so a new file is written
+//! under a temporary name, and renamed once it is complete and durable.
 
 use std::{
     path::{Path, PathBuf},
@@ -13,21 +13,21 @@ use crate::{
     env::{Disk, File},
 };
 
-/// Bytes of redb's page cache by default.
+/// The default size of redb's page cache in bytes.
 pub const CACHE_BYTES: usize = 16 << 20;
 
-/// The bytes of the disk that the file at `path` takes.
+/// Returns the disk space in bytes that the file at `path` occupies.
 pub fn occupied<D: Disk>(disk: &D, path: &Path) -> Result<u64, EngineError> {
     disk.open(path).and_then(|file| file.occupied()).map_err(EngineError::disk)
 }
 
-/// Opens redb on a new `file`. The disk's first error goes to `health`.
+/// Creates a redb database in the empty `file`. The first disk error is recorded in `health`.
 pub fn attach<F: File>(file: F, cache_bytes: usize, health: Arc<Health>) -> Result<Database, EngineError> {
     open_redb(Backend::new(file, health), cache_bytes)
 }
 
-/// As [`attach`], for a file that was complete. redb would make a new database of an empty one, and panics at most
-/// other truncated ones.
+/// Opens the redb database in an existing `file`, after checking that it is not truncated. redb would initialise an
+/// empty file as a new database, and panics on most other truncated files.
 pub fn reattach<F: File>(file: F, cache_bytes: usize, health: Arc<Health>) -> Result<Database, EngineError> {
     let backend = Backend::new(file, health);
     backend.check_length().map_err(EngineError::disk)?;
@@ -38,8 +38,8 @@ fn open_redb<F: File>(backend: Backend<F>, cache_bytes: usize) -> Result<Databas
     Database::builder().set_cache_size(cache_bytes).create_with_backend(backend).map_err(EngineError::disk)
 }
 
-/// Creates a file at `path` with the content that `fill` writes. Until it is complete and durable the old file, or
-/// none, is at `path`.
+/// Atomically creates a redb file at `path` with the content that `fill` writes. Any existing file stays in place until
+/// the new one is complete and durable.
 pub fn make<D: Disk>(
     disk: &D,
     path: &Path,
@@ -54,8 +54,7 @@ pub fn make<D: Disk>(
     replace(disk, path)
 }
 
-/// Creates the file that will [`replace`] the one at `path`, with the content that `fill` commits. It is durable when
-/// this returns.
+/// Durably creates a temporary redb file with the content that `fill` commits. [`replace`] then renames it to `path`.
 pub fn make_aside<D: Disk>(
     disk: &D,
     path: &Path,
@@ -68,14 +67,15 @@ pub fn make_aside<D: Disk>(
     close(disk, &aside, database, &health)
 }
 
-/// Closes `database`, whose file is at `path`, durably. redb writes when it is dropped, and swallows errors.
+/// Closes `database` and syncs its file at `path`. redb writes when it is dropped and swallows any errors, so this also
+/// checks `health`.
 pub fn close<D: Disk>(disk: &D, path: &Path, database: Database, health: &Arc<Health>) -> Result<(), EngineError> {
     drop(database);
     health.check()?;
     disk.open(path).and_then(|file| file.sync()).map_err(EngineError::disk)
 }
 
-/// Gives the file of [`make_aside`] the name `path`, durably.
+/// Durably renames the temporary file created by [`make_aside`] to `path`.
 pub fn replace<D: Disk>(disk: &D, path: &Path) -> Result<(), EngineError> {
     disk.rename(&aside(path), path).map_err(EngineError::disk)?;
     disk.sync_dir(folder_of(path)).map_err(EngineError::disk)
@@ -85,12 +85,12 @@ pub fn folder_of(path: &Path) -> &Path {
     path.parent().expect("an engine lives in a folder")
 }
 
-/// The name of an incomplete file that will replace the one at `path`.
+/// Returns the temporary path at which a replacement for the file at `path` is written.
 pub fn aside(path: &Path) -> PathBuf {
     path.with_extension("new")
 }
 
-/// The journal of the file at `path`.
+/// Returns the path of the WAL that belongs to the redb file at `path`.
 pub fn beside(path: &Path) -> PathBuf {
     path.with_extension("journal")
 }

@@ -1,13 +1,15 @@
-//! The flush writes the batches of a full segment of the journal to the files, beside the commits. Each call writes a
-//! part, so that no other work on the disk waits for long. The last part raises the mark, and the segment can be used
-//! again. If the process ends before that, the next start reads the whole segment from the journal again.
+//! A flush writes the batches of a full WAL segment to the data files, concurrently with commits. Each call performs
+//! one small step, so that other disk work never waits long. The last step advances the WAL position stored in redb,
+//! after which the segment can be reused. If the process exits before that, the next startup replays the whole segment.
 //!
-//! In format 12 a flush has four steps; in format 11 only the last one.
-//! 1. It reads [extents](value_log::extents) that are mostly garbage, and adds their live values to its rows.
-//! 2. It writes the long [values](value_log), and syncs them.
-//! 3. It exchanges its users' keys for a slice of the [deferred](super::deferred) ones, unless they are [`dense`].
-//! 4. It writes its rows to redb. The cost of a durable commit grows with the file, so most parts are none. The last one
-//!    is, and the first if it frees more bytes of the pages that the flush before has replaced than it writes.
+//! With a value log, a flush has four phases. In the plain layout it has only the last.
+//! 1. Read the [extents](value_log::extents) that are mostly garbage, and add their live values to the rows to flush.
+//! 2. Write the long values to the [value log](value_log), and sync it.
+//! 3. Defer the user keys of this flush, unless they are [`dense`], and take a slice of the [deferred](super::deferred)
+//!    rows in exchange.
+//! 4. Write the rows to redb. The cost of a durable commit grows with the file, so most steps commit without
+//!    durability. The last step is durable. So is the first, if the pages that this frees (those replaced by the
+//!    previous flush) outweigh what it writes.
 
 use std::sync::Arc;
 
@@ -36,70 +38,78 @@ use crate::{
     probe::probe,
 };
 
-/// A flush writes a segment in about so many parts.
+/// The approximate number of steps in which a flush writes a segment.
 const PARTS: usize = 8;
-/// Bytes of rows in a part for redb at most.
+/// Maximum bytes of rows that one step writes to redb.
 const TREE_PART_BYTES_MAX: usize = 256 << 10;
-/// Bytes of long values that are read or written at once, about. So few stay in the processor's cache.
+/// The approximate limit in bytes on a single read or write of the value log. A buffer this small stays in the CPU
+/// cache.
 const PIECE_BYTES_MAX: usize = 120 << 10;
-/// A value is long from this many bytes on, or from this part of a small segment.
+/// Values longer than this many bytes go to the value log. For small segments the threshold is lower: the segment size
+/// divided by [`LONG_PER_SEGMENT`].
 const LONG_BYTES: usize = 256;
 const LONG_PER_SEGMENT: usize = 1024;
-/// A flush collects extents with at most this share of live bytes. A higher one saves space, and costs writes.
+/// A flush garbage-collects the extents whose live fraction is at most this. A higher value saves space, but costs more
+/// writes.
 const LIVE_SHARE: f64 = 0.375;
-/// One in so many keys of the tree may be deferred. Then a page gets more than ten rows of a slice. More
-/// deferred rows save writes, but their old values are found to be garbage later.
+/// The target ratio of keys in the B-tree to deferred keys. At this ratio, a slice writes more than ten rows to each
+/// page. Deferring more rows would save writes, but would delay the discovery that their old values are garbage.
 const KEYS_PER_DEFERRED: f64 = 6.0;
-/// The rows of so many flushes may be deferred however small the tree is.
+/// The number of flushes whose rows may be deferred, however small the B-tree is.
 const RUNS_MIN: f64 = 3.0;
-/// Deferred rows may keep extents of so many segments from being freed, and of half the live bytes more.
+/// Limit on the value log space that deferred rows may pin: this many segments, plus half of the live bytes. Beyond it,
+/// flushes take larger slices.
 const KEPT_SEGMENTS: u64 = 8;
-/// A durable commit saves the state of redb's allocator, which is about this part of the file.
+/// The approximate ratio of the file size to the size of redb's allocator state, which every durable commit writes.
 const ALLOCATOR_PART: u64 = 8192;
 
-/// A flush under way.
+/// A flush in progress.
 pub struct Flush {
     number: FlushNumber,
-    /// The state that the flush before has left.
+    /// The flushed tables as the previous flush left them.
     before: Arc<Tables>,
-    /// Ascending. Step 2 turns values into rows as redb has them.
+    /// The rows to write, sorted by table and key. Writing the value log replaces each value with the form that redb
+    /// stores.
     rows: Vec<Row>,
-    /// From step 4 on, whether each of the first rows is [`dense`]. The others are not.
+    /// Whether each row is [`dense`], set before the rows are written to redb. Rows beyond the end of this list are not
+    /// dense.
     are_dense: Vec<bool>,
-    /// The first row of the next part.
+    /// The index in `rows` at which the next step starts.
     next: usize,
     step: Step,
-    /// The mark of the last batch; `None` if it writes no batches.
+    /// The WAL position of the last batch, or `None` if this flush writes no batches.
     mark: Option<Mark>,
-    /// Offset and bytes of the extents to collect.
+    /// The offset and length of each extent to garbage-collect.
     sparse: Vec<(u64, u64)>,
-    /// Rows of the slice at least.
+    /// Minimum number of deferred rows to move into the B-tree.
     pub(super) slice_min: usize,
-    /// The slice ends where redb would get more rows than these, each of which may take a page.
+    /// Maximum number of rows to write to redb, each of which may need a new page. The slice of deferred rows is
+    /// shortened to fit.
     pub(super) tree_rows_max: usize,
-    /// Bytes of the pages that its parts have replaced, at most about.
+    /// A rough upper bound on the bytes of the pages that this flush has replaced so far.
     replaced_bytes: usize,
-    /// The parts that are done, and all of them, about.
+    /// The number of completed steps, and the estimated total.
     parts: (usize, usize),
     segment_bytes: usize,
 }
 
 enum Step {
-    /// The number of extents that are collected.
+    /// Garbage-collecting extents. Holds the number of extents processed so far.
     Collect(usize),
-    /// The offset of the extent, and the end of its part that is written.
+    /// Writing long values to a new extent. Holds the extent's offset, and the end of what has been written.
     Values(u64, u64),
-    /// The run of this flush, its slice, and all rows that are deferred afterwards.
+    /// Writing rows to redb. Holds this flush's run, the key spans of its slice, and the rows that remain deferred
+    /// afterwards.
     Tree(Arc<Run>, Vec<Span>, Arc<Deferred>),
 }
 
-/// The bytes that a row counts for.
+/// Returns the size in bytes that a row counts for when a flush is divided into steps.
 fn cost((_, key, value): &Row) -> usize {
     ROW_BYTES + key.len() + value.as_ref().map_or(0, Bytes::len)
 }
 
 impl Flush {
-    /// A flush of these layers, the oldest of which comes first.
+    /// Prepares a flush of `layers`, which must be ordered oldest first.
     pub fn begin<'a>(tree: &mut Tree, layers: impl IntoIterator<Item = &'a Layer>, mark: Option<Mark>) -> Flush {
         let before = tree.tables.clone();
         let step = if before.values.is_some() {
@@ -109,7 +119,8 @@ impl Flush {
         };
         tree.last_flush = tree.last_flush.next();
         let segment_bytes = tree.sizes.segment_bytes;
-        // A flush with few keys has a short slice, however long its values are.
+        // Force a larger slice if deferred rows pin too much of the value log. A flush with few keys would otherwise
+        // take a short slice, however long its values are.
         let kept_max = KEPT_SEGMENTS * segment_bytes as u64 + tree.extents.bytes().1 / 2;
         let must_hurry = tree.bytes_kept_for_deferred() > kept_max;
         planted!(DeferForLong, let must_hurry = false);
@@ -135,12 +146,12 @@ impl Flush {
         flush
     }
 
-    /// Whether it writes a segment of the journal, and not only deferred rows and collected values.
+    /// Returns whether this flush writes a WAL segment, as opposed to only deferred rows and relocated values.
     pub fn has_batches(&self) -> bool {
         self.mark.is_some()
     }
 
-    /// From 0 to below 1.
+    /// Returns the estimated progress of the flush, which is at least 0 and less than 1.
     pub fn share_done(&self) -> f64 {
         let (done, all) = self.parts;
         done as f64 / all.max(done + 1) as f64
@@ -165,27 +176,29 @@ impl Flush {
             && value.as_ref().is_some_and(|value| value.len() > least)
     }
 
-    /// Lets it collect the extents that are mostly garbage.
+    /// Selects the extents that are mostly garbage for collection by this flush.
     pub fn collect_garbage(&mut self, tree: &Tree) {
         self.collect_sparse(tree, LIVE_SHARE, FlushNumber::MAX);
     }
 
-    /// Lets it collect extents of flushes before `before` with at most this share of live bytes. Whether there are any.
+    /// Selects extents for collection by this flush: those that predate flush `before` and have a live fraction of at
+    /// most `share`. Returns whether any were selected.
     pub fn collect_sparse(&mut self, tree: &Tree, share: f64, before: FlushNumber) -> bool {
         let before = self.before.deferred.oldest.unwrap_or(self.number).min(before);
-        // The live bytes are those of a segment at most.
+        // Limit the selection so that the live values to relocate take at most one segment.
         self.sparse = tree.extents.sparse(before, share, (self.segment_bytes as f64 / share / 2.0) as u64);
         self.parts.1 += 2 * self.sparse.len();
         !self.sparse.is_empty()
     }
 
-    /// Does all of it, in one transaction of redb.
+    /// Runs the whole flush, using a single redb transaction.
     pub fn at_once(mut self, tree: &mut Tree) -> Result<(), EngineError> {
         while !self.part(tree, false)? {}
         Ok(())
     }
 
-    /// Does a part. Whether that was the last one, after which the tree has its new state.
+    /// Performs one step. Returns true if it was the last, in which case `tree` has its new version. Unless
+    /// `is_divided` is set, all rows are written to redb in one step.
     pub fn part(&mut self, tree: &mut Tree, is_divided: bool) -> Result<bool, EngineError> {
         self.parts.0 += 1;
         if let Some(values) = self.before.values.clone() {
@@ -209,7 +222,7 @@ impl Flush {
                 if end > offset {
                     tree.extents.add(offset..end, self.number, tree.retired.next_state());
                 }
-                // A backup may hold a view for hours, and with it the runs of that time.
+                // Subtract the memory that old views pin: a backup may hold a view, and its runs, for hours.
                 let bytes_left =
                     tree.sizes.deferred_bytes.saturating_sub(tree.retired.bytes_of_deferred(&self.before.deferred));
                 self.defer(bytes_left.max(tree.sizes.deferred_bytes.min(self.segment_bytes)))?;
@@ -218,11 +231,12 @@ impl Flush {
         self.write_tree(tree, if is_divided { self.tree_part_bytes() } else { usize::MAX })
     }
 
-    /// Adds the values of an extent that are live, and that this flush does not replace.
+    /// Reads an extent, and adds its live values to the rows to flush, unless this flush overwrites them anyway.
     fn collect(&mut self, (offset, bytes): (u64, u64), values: &ValueLog, is_cold: bool) -> Result<(), EngineError> {
         let mut live = Vec::new();
         values.read_records(offset..offset + bytes, self.piece_bytes(), |records| {
-            // The records of an extent ascend, unless one is damaged.
+            // Prefetch needs sorted keys. The records of an extent are sorted unless one is corrupt, so split them into
+            // sorted chunks.
             for records in records.chunk_by(|a, b| a.table == b.table && a.key < b.key).filter(|_| is_cold) {
                 self.before.in_tree(records[0].table).prefetch(records.iter().map(|record| record.key).collect())?;
             }
@@ -233,7 +247,7 @@ impl Flush {
                 let Some(pointer) = pointer.filter(|pointer| pointer.offset == record.offset) else { continue };
                 if !pointer.is_of(&key, record.value) {
                     probe!(Engine, "a collection passes over a damaged value");
-                    // It keeps its extent until it is repaired or replaced.
+                    // A corrupt value stays live, and so pins its extent until it is repaired or overwritten.
                     values.damaged(table, &key, &pointer);
                     continue;
                 }
@@ -251,9 +265,9 @@ impl Flush {
         Ok(())
     }
 
-    /// Writes a part of the long values at `offset`, and gives its end.
+    /// Writes and syncs the next portion of the long values at `offset`, and returns the offset after them.
     fn write_values(&mut self, offset: u64, values: &ValueLog) -> std::io::Result<u64> {
-        // The last value of a piece reaches beyond it.
+        // Reserve extra capacity, because the last value of a chunk extends past the chunk size.
         let (mut records, mut end) = (Vec::with_capacity(2 * self.piece_bytes()), offset);
         while self.next < self.rows.len() && end - offset < self.part_bytes() as u64 {
             let is_long = self.is_long(&self.rows[self.next]);
@@ -277,12 +291,14 @@ impl Flush {
         Ok(end)
     }
 
-    /// Exchanges the users' keys for a slice. Its share is such that the deferred rows come to their limit: a part of
-    /// the tree, and no more than `bytes_max` for their runs.
+    /// Moves the user keys of this flush into a new run, and takes a slice of deferred rows to write instead. The slice
+    /// is sized so that the deferred rows converge on their limit: a fixed fraction of the B-tree, and at most
+    /// `bytes_max` bytes of runs.
     fn defer(&mut self, bytes_max: usize) -> Result<(), EngineError> {
         let keys =
             self.rows.partition_point(|row| row.0 < Table::Data)..self.rows.partition_point(|row| row.0 <= Table::Data);
-        // A flush that is short of space cannot afford a copy of each page that they change.
+        // A flush that is short of space treats no rows as dense, because it cannot afford a copy of every page that
+        // they change.
         let are_dense = match self.tree_rows_max {
             usize::MAX => dense::find(&self.rows[keys.clone()], &self.before)?,
             _ => vec![false; keys.len()],
@@ -291,9 +307,10 @@ impl Flush {
         let rows = scattered.map(|((_, key, value), _)| (&key[..], value.as_deref()));
         let run = Arc::new(Run::new(self.number, rows));
         let by_rows = keys.len() as f64 * KEYS_PER_DEFERRED / self.before.keys_in_tree()?.max(1) as f64;
-        // A run stays for a whole round, and a row waits for half of one on average.
+        // The factor is two because a run stays in memory for a whole round, while a row waits half a round on average.
         let mut by_bytes = 2.0 * run.encoded().len() as f64 / bytes_max as f64;
-        // Where most writes replace deferred rows, a round is longer than that.
+        // If most writes overwrite deferred rows, a round takes longer than estimated and the runs exceed their limit.
+        // Double the slice to catch up.
         if self.before.deferred.bytes_of_runs() > bytes_max {
             by_bytes *= 2.0;
         }
@@ -311,7 +328,7 @@ impl Flush {
         Ok(())
     }
 
-    /// Writes rows of about `bytes` to redb. Whether they were the last ones.
+    /// Writes about `bytes` of rows to redb in one transaction. Returns whether they were the last rows.
     fn write_tree(&mut self, tree: &mut Tree, mut bytes: usize) -> Result<bool, EngineError> {
         let Step::Tree(run, spans, left) = &self.step else { unreachable!("the steps before are done") };
         let fits = |row: &&Row| {
@@ -347,7 +364,7 @@ impl Flush {
         let frees_much = is_first && tree.replaced_bytes as u64 >= tree.file_bytes / ALLOCATOR_PART;
         planted!(MarkTooSoon, let frees_much = true);
         match frees_much || is_last {
-            // With quick repair the file opens at once after a crash, however large it is.
+            // Quick repair lets redb open the file immediately after a crash, however large it is.
             true => transaction.set_quick_repair(true),
             false => transaction.set_durability(Durability::None).map_err(EngineError::disk)?,
         }

@@ -1,5 +1,5 @@
-//! The rows that flushes have written, as of one of them: redb's tables, the deferred rows on top, and the long values
-//! that both have pointers to.
+//! The flushed rows as of one flush: redb's tables, the deferred rows on top of them, and the value log that both point
+//! into.
 
 use std::sync::Arc;
 
@@ -21,25 +21,25 @@ use crate::{
     types::Order,
 };
 
-/// The flushed rows of all tables.
+/// An immutable version of the flushed rows of all tables.
 pub struct Tables {
     rows: Vec<Arc<TreeTable>>,
     pub deferred: Arc<Deferred>,
-    /// `None` in the plain layout.
+    /// The value log, or `None` in the plain layout.
     pub values: Option<Arc<ValueLog>>,
-    /// The number of rows in [`Table::Heads`]; `None` if the file lacks that table.
+    /// The number of rows in [`Table::Heads`], or `None` if the file does not have that table.
     pub heads: Option<u64>,
-    /// `None` if the file lacks the index.
+    /// The index of rows with locks and TTLs, or `None` if the file does not have one.
     pub index: Option<Index>,
-    /// Whether the file has [`FORMAT_VERSION`]. Only then are new heads written.
+    /// Whether the file has the format [`FORMAT_VERSION`]. Only then are changed row headers stored separately.
     pub has_full_layout: bool,
 }
 
-/// The form in which a read gives a value.
+/// A type in which a read can return a value. The type determines whether the value log is read.
 pub trait Scanned: From<Bytes> {
     fn read(tables: &Tables, table: Table, key: &[u8], row: Stored) -> Result<Self, EngineError>;
 
-    /// `None` if the reader needs the value.
+    /// Builds the result from a value's summary alone, or returns `None` if this type needs the full value.
     fn of_outline(_: Outline) -> Option<Self> {
         None
     }
@@ -54,7 +54,7 @@ impl Scanned for Bytes {
     }
 }
 
-/// A value that was read with its whole record, see [`ValueLog::read_record`].
+/// A value that was verified together with its whole value log record, see [`ValueLog::read_record`].
 pub struct Scrubbed(pub Bytes);
 
 impl From<Bytes> for Scrubbed {
@@ -86,7 +86,7 @@ impl Scanned for Glimpse {
 }
 
 impl Tables {
-    /// The tables as `database` has them now.
+    /// Opens the tables as of the last commit of `database`.
     pub fn open(
         database: &Database,
         deferred: Arc<Deferred>,
@@ -101,7 +101,7 @@ impl Tables {
         Ok(Arc::new(Tables { rows, deferred, values, heads, index, has_full_layout }))
     }
 
-    /// The tables of an older format, which have other names.
+    /// Opens the tables of an older format, whose table names are given by `definition`.
     pub fn open_as(database: &Database, definition: fn(Table) -> Definition) -> Result<Arc<Tables>, EngineError> {
         let rows = open_rows(&Arc::new(database.begin_read().map_err(EngineError::disk)?), definition)?;
         Ok(Arc::new(Tables {
@@ -114,17 +114,17 @@ impl Tables {
         }))
     }
 
-    /// The number of users' keys in the B-tree.
+    /// Returns the number of user keys in the B-tree, not counting deferred rows.
     pub fn keys_in_tree(&self) -> Result<u64, EngineError> {
         self.in_tree(Table::Data).len()
     }
 
-    /// The rows that the B-tree has, as it has them.
+    /// Returns the raw B-tree table, which excludes deferred rows and does not resolve value pointers.
     pub fn in_tree(&self, table: Table) -> &Arc<TreeTable> {
         &self.rows[table as usize]
     }
 
-    /// Adds the flagged rows from `start` on to `found`.
+    /// Adds the keys of flagged rows (those with a lock, a TTL or a write id) to `found`, starting at `start`.
     pub fn find_flagged(&self, start: &[u8], found: &mut Flagged) -> Result<(), EngineError> {
         let deferred = self.deferred.between(start, found.end()).map(|nth| self.deferred.row(nth));
         found.add(deferred.map(|row| (row.key, row.value.is_some_and(index::is_stored_flagged))));
@@ -141,7 +141,7 @@ impl Tables {
         self.find(table, key, |row| T::read(self, table, key, row))
     }
 
-    /// The pointer of the value, if it is a long one.
+    /// Returns the pointer to the value of `key`, if that value is in the value log.
     pub fn pointer(&self, table: Table, key: &Key) -> Result<Option<ValuePointer>, EngineError> {
         let pointer = |row: Stored| Ok(if let Stored::Pointer(pointer) = row { Some(pointer) } else { None });
         self.find(table, key, pointer).map(Option::flatten)
@@ -168,8 +168,8 @@ impl Tables {
         self.values.as_ref().expect("only format 12 has pointers")
     }
 
-    /// The user's row with this [hash](crate::engine::row_hash). A deferred row does not hide the older one in the
-    /// tree.
+    /// Returns the user row of `key` that has this [hash](crate::engine::row_hash). Checks both the deferred row and
+    /// the older row that it shadows in the B-tree.
     pub fn find_by_hash(&self, key: &Key, hash: u64) -> Result<Option<Bytes>, EngineError> {
         let in_tree = self.in_tree(Table::Data).get(key)?;
         let deferred = self.deferred.find(key).and_then(|row| row.value);
@@ -186,12 +186,12 @@ impl Tables {
         Ok(None)
     }
 
-    /// A scan has passed over a removed row.
+    /// Records that a scan has skipped a deleted row.
     pub fn count_passed_removal(&self) {
         self.values.iter().for_each(|values| values.count_passed_removal());
     }
 
-    /// The rows with `start <= key < end` (an empty `end` is no end).
+    /// Returns the flushed rows with `start <= key < end` in `order`. An empty `end` means unbounded.
     pub fn scan<T: Scanned>(
         self: Arc<Self>,
         table: Table,

@@ -1,4 +1,4 @@
-//! The row in which redb's file names its format.
+//! Reads and writes the format version that is stored in the redb file.
 
 use redb::{ReadTransaction, ReadableTable as _, WriteTransaction};
 
@@ -11,7 +11,7 @@ pub fn put_format(transaction: &WriteTransaction, format: u64) -> Result<(), Eng
     meta.insert(FORMAT_KEY, &format.to_be_bytes()[..]).map(drop).map_err(EngineError::disk)
 }
 
-/// The format of a file; zero if it names none.
+/// Returns the format version of a file, or zero if it has none.
 pub fn format_in(transaction: &ReadTransaction) -> Result<u64, EngineError> {
     let meta = transaction.open_table(Table::Meta.definition()).map_err(EngineError::disk)?;
     let row = meta.get(FORMAT_KEY).map_err(EngineError::disk)?;

@@ -1,12 +1,13 @@
-//! The index of *flagged* rows: those of [`Table::Data`] whose first byte is not zero. For a shard these are the rows
-//! with a lock, a TTL or a write id, and its new leader has to find them without reading all others.
+//! The index of *flagged* rows, which are the rows of [`Table::Data`] whose first byte is nonzero. In a shard these are
+//! the rows with a lock, a TTL or a write id, which a new leader must find without reading all other rows.
 //!
-//! The index follows the B-tree, so it costs a commit nothing, and a lock that ends before its flush never gets there.
-//! It needs no command either: snapshots, splits and merges leave it right by moving rows. A file from before format 14
-//! is indexed in parts, and [`UNINDEXED`] has the next key meanwhile.
+//! The index is updated together with the B-tree, so it adds no cost to a commit, and a lock that is released before
+//! its flush is never indexed. It needs no raft command either: snapshots, splits and merges keep it correct simply by
+//! moving rows. A file from before format 14 is indexed incrementally, and [`UNINDEXED`] holds the next key until that
+//! is done.
 //!
-//! Invariant: the index has only keys of flagged rows in the B-tree, and once it is complete all of them
-//! (asserted in `tree/audit.rs`).
+//! Invariant: the index contains only keys of flagged rows in the B-tree, and all of them once it is complete (asserted
+//! in `tree/audit.rs`).
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -18,18 +19,19 @@ use crate::engine::{
     value_log::Stored,
 };
 
-/// The keys of the flagged rows, with empty values.
+/// The redb table that holds the keys of the flagged rows, with empty values.
 pub const INDEX: Definition = TableDefinition::new("flagged");
-/// The first key whose row may be missing from the index. A complete index has no such row.
+/// The redb table that holds the key at which the initial index build continues. It is empty once the index is
+/// complete.
 pub const UNINDEXED: TableDefinition<(), &[u8]> = TableDefinition::new("unindexed");
 
-/// Whether a row that begins with these bytes is flagged.
+/// Returns whether a row with this prefix belongs in the index, which is the case if its first byte is nonzero.
 pub fn is_flagged(row: &[u8]) -> bool {
     row.first().is_some_and(|kind| *kind != 0)
 }
 
-/// As [`is_flagged`], for a row as redb has it. One that cannot be parsed is listed, so that its reader meets the
-/// error.
+/// Returns whether a row in redb's stored form, which may be a value pointer, belongs in the index. A row that cannot
+/// be parsed is indexed, so that its reader sees the error.
 pub fn is_stored_flagged(row: &[u8]) -> bool {
     match Stored::parse(row) {
         Ok(Stored::Value(value)) => is_flagged(value),
@@ -38,14 +40,14 @@ pub fn is_stored_flagged(row: &[u8]) -> bool {
     }
 }
 
-/// The index as of one commit.
+/// The index of rows with a lock, a TTL or a write id, as of one redb commit.
 pub struct Index {
     keys: Arc<TreeTable>,
     unindexed: Option<Vec<u8>>,
 }
 
 impl Index {
-    /// `None` before format 14.
+    /// Opens the index. Returns `None` if the file has none, as in the plain layout.
     pub fn open(transaction: &Arc<ReadTransaction>) -> Result<Option<Index>, EngineError> {
         let Some(keys) = TreeTable::open(transaction, INDEX, Table::Data)? else { return Ok(None) };
         let next =
@@ -53,7 +55,7 @@ impl Index {
         Ok(Some(Index { keys, unindexed: next.map(|key| key.value().to_vec()) }))
     }
 
-    /// Creates an index, which lacks all rows that the tree has.
+    /// Creates an empty index. If the B-tree already `has_rows`, the index is marked as incomplete.
     pub fn create(transaction: &WriteTransaction, has_rows: bool) -> Result<(), redb::Error> {
         transaction.open_table(INDEX)?;
         let mut unindexed = transaction.open_table(UNINDEXED)?;
@@ -71,7 +73,7 @@ impl Index {
         &self.keys
     }
 
-    /// Adds or removes these keys, which ascend.
+    /// Adds each key whose flag is true to the index, and removes the others. `keys` must be sorted.
     pub fn write(&self, transaction: &WriteTransaction, keys: &[(&[u8], bool)]) -> Result<(), EngineError> {
         self.keys.prefetch(keys.iter().map(|(key, _)| *key).collect())?;
         let mut index = transaction.open_table(INDEX).map_err(EngineError::disk)?;
@@ -82,7 +84,7 @@ impl Index {
         Ok(())
     }
 
-    /// Adds the flagged rows among the next `bytes` of `data`, which is the present table.
+    /// Continues the initial index build with about `bytes` of rows from `data`, the current data table.
     pub fn add_part(
         &self,
         data: &Arc<TreeTable>,
@@ -107,16 +109,17 @@ impl Index {
     }
 }
 
-/// Keys from the start of a range on, among which are those of all flagged rows before [`Self::next`].
+/// One page of a search for flagged rows (those with a lock, a TTL or a write id). It covers all such rows from the
+/// start of the range up to [`Self::next`].
 pub struct Flagged {
-    /// Some may have lost their flag or their row since.
+    /// The candidate keys. Some of their rows may since have been deleted or lost their flag.
     pub keys: BTreeSet<Vec<u8>>,
-    /// The key at which the search goes on, unless it has reached the end of its range.
+    /// The key at which to resume the search, or `None` if it has reached the end of its range.
     pub next: Option<Vec<u8>>,
-    /// The number of rows that it has looked at.
+    /// The number of rows that the search has examined.
     pub rows_seen: usize,
     end: Vec<u8>,
-    /// The number of rows that it looks at in each source.
+    /// Maximum number of rows to examine in each source, such as a memtable layer or the index.
     rows_max: usize,
 }
 
@@ -125,12 +128,13 @@ impl Flagged {
         Flagged { keys: BTreeSet::new(), next: None, rows_seen: 0, end: end.to_vec(), rows_max: rows_max.max(1) }
     }
 
-    /// The end for the next source.
+    /// Returns the key at which the search of the next source must stop.
     pub(in crate::engine) fn end(&self) -> &[u8] {
         self.next.as_deref().unwrap_or(&self.end)
     }
 
-    /// Adds the first of these keys, which ascend up to [`Self::end`], as far as they are flagged.
+    /// Adds the flagged keys from one source, examining at most `rows_max` rows. `rows` must be sorted and end before
+    /// [`Self::end`].
     pub(in crate::engine) fn add<'a>(&mut self, rows: impl Iterator<Item = (&'a [u8], bool)>) {
         for (nth, (key, is_flagged)) in rows.enumerate() {
             if !self.take(nth, key, is_flagged) {
@@ -139,7 +143,7 @@ impl Flagged {
         }
     }
 
-    /// As [`Self::add`], for rows of the tree.
+    /// Adds the flagged keys from a B-tree cursor, with the same limit as [`Self::add`].
     pub(in crate::engine) fn add_stored(
         &mut self,
         mut rows: Cursor,
@@ -153,7 +157,8 @@ impl Flagged {
         Ok(())
     }
 
-    /// False if the source has had its share, so that the search ends before `key`.
+    /// Examines the `nth` row of a source. Returns false if the source has reached its row limit, in which case the
+    /// page ends before `key`.
     fn take(&mut self, nth: usize, key: &[u8], is_flagged: bool) -> bool {
         if nth == self.rows_max {
             self.keys.split_off(key);

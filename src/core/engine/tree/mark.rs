@@ -1,4 +1,4 @@
-//! The rows in which redb's file describes itself: its last batch, and the number of its starts.
+//! Recovery metadata in the redb file: the WAL position of its last batch, and a count of startups.
 
 use redb::{Database, ReadTransaction, ReadableTable as _, TableDefinition, WriteTransaction};
 
@@ -6,13 +6,13 @@ use crate::engine::{
     EngineError, PLAIN_FORMAT, Table, numbers::BatchNumber, tree::format::put_format, wal::journal::Mark,
 };
 
-/// The mark of the last batch in the file.
+/// The redb table that holds the WAL position (batch number and checksum) of the last batch in the file.
 pub const MARK: TableDefinition<(), (u64, u64)> = TableDefinition::new("mark");
 
-/// The number of starts that went on in the journal.
+/// The redb table that counts startups, so that each one can resume the WAL with a unique record.
 pub const STARTS: TableDefinition<(), u64> = TableDefinition::new("starts");
 
-/// Gives a new file its tables, its mark and its format.
+/// Initialises a new file with its tables, the WAL position `mark` and the plain format.
 pub fn initialise(transaction: &WriteTransaction, mark: Mark) -> Result<(), EngineError> {
     for table in Table::ALL {
         transaction.open_table(table.definition()).map_err(EngineError::disk)?;
@@ -26,7 +26,7 @@ pub fn put_mark(transaction: &WriteTransaction, mark: Mark) -> Result<(), Engine
     marks.insert((), (mark.number.0, mark.sum)).map(drop).map_err(EngineError::disk)
 }
 
-/// The mark in the file.
+/// Returns the WAL position of the last batch that the redb file contains.
 pub fn mark(transaction: &ReadTransaction) -> Result<Mark, EngineError> {
     let row = transaction.open_table(MARK).map_err(EngineError::disk)?.get_owned(()).map_err(EngineError::disk)?;
     let (number, sum) =
@@ -34,7 +34,8 @@ pub fn mark(transaction: &ReadTransaction) -> Result<Mark, EngineError> {
     Ok(Mark { number: BatchNumber(number), sum })
 }
 
-/// The number of this start. It is durable, and so is the mark that was read from redb.
+/// Durably increments the startup counter, and returns its new value. The commit also ensures that the WAL position
+/// read from redb is durable.
 pub fn count_start(database: &Database) -> Result<u64, redb::Error> {
     let mut transaction = database.begin_write()?;
     transaction.set_quick_repair(true);

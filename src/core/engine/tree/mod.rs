@@ -1,5 +1,6 @@
-//! The files as flushes change them: redb's B-tree, the deferred rows, and the extents of the value log. One flush runs
-//! at a time. Each change ends in a new state, [`Tree::tables`], which the caller passes on to the memtable.
+//! The flushed state of an engine: redb's B-tree, the deferred rows, and the extents of the value log. Only one flush
+//! runs at a time. Each change produces a new immutable version, [`Tree::tables`], which the caller passes to the
+//! memtable.
 
 mod audit;
 pub mod backend;
@@ -54,36 +55,37 @@ use crate::{
     threshold::{Threshold, threshold},
 };
 
-/// The bytes of a new file, as a multiple of those of its rows: pages may be half empty.
+/// The assumed ratio between the size of a new file and the size of its rows, given that pages may be half empty.
 pub const PAGES_PER_ROWS: u64 = 2;
 
-/// A part of a rewrite copies this part of a segment.
+/// Each step of a rewrite copies the segment size divided by this number.
 const REWRITE_PARTS: usize = 16;
-/// The same for a part of the first filling of the index.
+/// Each step of the initial index build reads the segment size divided by this number.
 const INDEX_PARTS: usize = 4;
 
-// The steps from the plain layout to the full one. Files of older releases stand at any of them.
+// The intermediate formats between the plain and the full layout. A file from an older release may have any of them.
 const VALUES_FORMAT: u64 = 12;
 const HEADS_FORMAT: u64 = 13;
 const INDEX_FORMAT: u64 = 14;
-/// A start keeps runs of so many times [`Sizes::deferred_bytes`] in memory, since flushes may overshoot that limit.
+/// At startup, runs are loaded into memory up to this multiple of [`Sizes::deferred_bytes`], because flushes may
+/// overshoot that limit.
 const RUNS_AT_START: Threshold<usize> = threshold!("runs-at-start", 2);
 
-/// The files, and the work on them that is under way.
+/// The engine's data files, and any flush or rewrite that is in progress on them.
 pub struct Tree {
     database: Database,
     tables: Arc<Tables>,
     extents: Extents,
-    /// The last flush that has begun.
+    /// The number of the last flush that was started.
     last_flush: FlushNumber,
     flush: Option<Flush>,
     rewrite: Option<Rewrite>,
     retired: Retired,
-    /// The bytes of redb's file for a byte of rows, when it was fullest.
+    /// The lowest observed ratio of redb file bytes to row bytes, that is, the ratio when the file was fullest.
     density: f64,
-    /// The bytes of redb's file when it was last measured.
+    /// The size of the redb file in bytes when it was last measured.
     file_bytes: u64,
-    /// Bytes of the pages that the last flush has replaced, at most about.
+    /// A rough upper bound on the bytes of the pages that the last flush replaced.
     replaced_bytes: usize,
     sizes: Sizes,
     health: Arc<Health>,
@@ -91,22 +93,25 @@ pub struct Tree {
 
 /// The reason for a checkpoint.
 pub enum Occasion {
-    /// redb gets at most so many rows, each of which may split a full page.
+    /// A checkpoint at startup. It writes at most `tree_rows_max` rows to the B-tree, because each may split a full
+    /// page.
     Start { tree_rows_max: usize },
-    /// A batch does not fit the journal. That may happen again and again, so that no other flush collects garbage.
+    /// A batch does not fit in the WAL. This may happen repeatedly, with no regular flush in between, so the checkpoint
+    /// also collects garbage.
     Commit,
 }
 
-/// The result of a part of a flush.
+/// The result of one step of a flush.
 pub struct FlushPart {
-    /// Whether the flush writes a segment of the journal.
+    /// Whether the flush writes a WAL segment, as opposed to only deferred rows or relocated values.
     pub has_batches: bool,
-    /// The share of the flush that is done; `None` if this was the last part.
+    /// The progress of the flush from 0 to 1, or `None` if this was the last step.
     pub share_done: Option<f64>,
 }
 
 impl Tree {
-    /// The tree in `database`, as far as format 11 has it.
+    /// Opens the parts of the tree that the plain layout has. [`Self::open_values`] adds the value log and the deferred
+    /// rows.
     pub fn plain(database: Database, sizes: Sizes, health: Arc<Health>) -> Result<Tree, EngineError> {
         Ok(Tree {
             tables: Tables::open(&database, Arc::default(), None)?,
@@ -124,7 +129,7 @@ impl Tree {
         })
     }
 
-    /// Opens the value log and the deferred rows of format 12, for the redb file at `path`.
+    /// Opens the value log and loads the deferred rows of the redb file at `path`, which must have a value log.
     pub fn open_values<D: Disk>(&mut self, disk: &D, path: &Path) -> Result<(), EngineError> {
         let path = value_log::path_beside(path);
         let error = |why: &str| EngineError::Disk(format!("{}: {why}", path.display()));
@@ -142,7 +147,8 @@ impl Tree {
         self.last_flush = self.last_flush.max(last_run).max(extents.last_flush());
         self.extents = extents;
         self.retired.add_gaps(gaps);
-        // On a disk that is short, moving the rows could fail for good, and more memory is easier to come by.
+        // If the disk is low on space, load all runs regardless of the memory limit: moving their rows into the B-tree
+        // could fail permanently, and more memory is easier to come by.
         let bytes_max = if self.sizes.must_checkpoint {
             usize::MAX
         } else {
@@ -157,8 +163,8 @@ impl Tree {
         if must_move { self.move_all_runs() } else { Ok(()) }
     }
 
-    /// Writes the rows of all runs into the B-tree, since they do not fit the memory of this start. The runs stay until
-    /// the end, and hide only rows that equal theirs, so a crash changes nothing.
+    /// Merges all runs into the B-tree, because they exceed the current memory limit. This is crash-safe: the runs are
+    /// removed only at the end, and until then they shadow the merged rows with identical values.
     fn move_all_runs(&mut self) -> Result<(), EngineError> {
         probe!(Engine, "a start moves the deferred rows into the tree, since it has less memory");
         log::info!(
@@ -176,7 +182,7 @@ impl Tree {
                 runs::remove_before(FlushNumber::MAX, &transaction).map_err(EngineError::disk)?;
             }
             transaction.commit().map_err(EngineError::disk)?;
-            // The old state would keep redb from reusing the pages that were replaced.
+            // Drop the old version, which would keep redb from reusing the replaced pages.
             self.reopen_tables()?;
             if rows.is_empty() {
                 return Ok(());
@@ -184,17 +190,17 @@ impl Tree {
         }
     }
 
-    /// The present state.
+    /// Returns the current version of the flushed tables.
     pub fn tables(&self) -> &Arc<Tables> {
         &self.tables
     }
 
-    /// `tables` are the next state, which does not need these `extents`.
+    /// Installs `tables` as the next version, and retires the `extents` that it no longer needs.
     fn advance(&mut self, tables: Arc<Tables>, extents: Vec<(u64, StateNumber)>) {
         self.retired.add_state(&std::mem::replace(&mut self.tables, tables), extents);
     }
 
-    /// The next state has redb's last commit, and the same deferred rows.
+    /// Installs a new version that reflects redb's last commit and has the same deferred rows.
     fn reopen_tables(&mut self) -> Result<(), EngineError> {
         assert!(!self.is_flushing(), "a state would show half of a flush");
         let tables = Tables::open(&self.database, self.tables.deferred.clone(), self.tables.values.clone())?;
@@ -202,15 +208,15 @@ impl Tree {
         Ok(())
     }
 
-    /// See [`mark::count_start`]. The next state holds no pages from before it.
+    /// Increments the startup counter with [`mark::count_start`], and installs a new version that pins no older pages.
     pub fn count_start(&mut self) -> Result<u64, EngineError> {
         let start = mark::count_start(&self.database).map_err(EngineError::disk)?;
         self.reopen_tables().map(|()| start)
     }
 
-    /// Adds a value log to the file at `path`, which is this one and has the plain layout.
+    /// Adds a value log to this tree's file, which is located at `path` and has the plain layout.
     pub fn add_value_log<D: Disk>(&mut self, disk: &D, path: &Path) -> Result<(), EngineError> {
-        // They begin anew, in the new format.
+        // Abandon any rewrite or flush in progress. They restart in the new format.
         self.rewrite = None;
         self.flush = None;
         let begin = |database: &Database| -> Result<_, redb::Error> {
@@ -228,7 +234,7 @@ impl Tree {
         self.open_values(disk, path)
     }
 
-    /// Raises a file that has a value log by one format.
+    /// Upgrades a file that already has a value log to the next format version.
     pub fn raise_format(&mut self) -> Result<(), EngineError> {
         if self.tables.heads.is_none() {
             self.raise_to(HEADS_FORMAT, |transaction| {
@@ -247,7 +253,7 @@ impl Tree {
         format: u64,
         add_tables: impl FnOnce(&WriteTransaction) -> Result<(), redb::Error>,
     ) -> Result<(), EngineError> {
-        // A copy under way may have the old number of the format already.
+        // Abandon any rewrite in progress, because its copy may already contain the old format version.
         self.rewrite = None;
         let mut transaction = self.database.begin_write().map_err(EngineError::disk)?;
         transaction.set_quick_repair(true);
@@ -257,7 +263,7 @@ impl Tree {
         self.reopen_tables()
     }
 
-    /// Adds the next rows to an index that is incomplete.
+    /// Adds the next portion of rows to the index, if it is incomplete.
     pub fn index_part(&mut self) -> Result<(), EngineError> {
         let Some(index) = self.tables.index.as_ref().filter(|index| !index.is_complete()) else { return Ok(()) };
         probe!(Engine, "rows from before format 14 are added to the index");
@@ -279,13 +285,13 @@ impl Tree {
         self.flush.is_some()
     }
 
-    /// The share of the flush under way that is done.
+    /// Returns the progress of the current flush from 0 to 1, or `None` if there is none.
     pub fn share_flushed(&self) -> Option<f64> {
         self.flush.as_ref().map(Flush::share_done)
     }
 
-    /// Begins the flush of these layers, the oldest of which comes first. `mark` is that of their last batch. redb
-    /// gets at most `tree_rows_max` rows.
+    /// Starts a flush of `layers`, which must be ordered oldest first. `mark` is the WAL position of their last batch.
+    /// At most `tree_rows_max` rows are written to the B-tree.
     pub fn begin_flush(&mut self, layers: &[Arc<Layer>], mark: Mark, tree_rows_max: usize) {
         assert!(!self.is_flushing(), "two flushes are under way");
         let mut flush = Flush::begin(self, layers.iter().map(|layer| &**layer), Some(mark));
@@ -294,13 +300,13 @@ impl Tree {
         self.flush = Some(flush);
     }
 
-    /// Begins a flush that only moves deferred rows into the tree.
+    /// Starts a flush that only moves deferred rows into the B-tree.
     pub fn begin_moving_deferred(&mut self) {
         self.flush = Some(self.flush_without_batches());
     }
 
-    /// Begins a flush that collects extents from before the flush `before`, if some have at most `live_share` of live
-    /// bytes. Whether there are any.
+    /// Starts a flush that garbage-collects extents which predate flush `before` and have a live fraction of at most
+    /// `live_share`. Returns false, and starts nothing, if there are no such extents.
     pub fn begin_collection(&mut self, live_share: Option<f64>, before: FlushNumber) -> bool {
         let mut flush = self.flush_without_batches();
         if live_share.is_some_and(|share| flush.collect_sparse(self, share, before)) {
@@ -316,7 +322,7 @@ impl Tree {
         flush
     }
 
-    /// Does the next part of the flush under way, if there is one.
+    /// Performs the next step of the flush in progress. Returns `None` if there is no flush.
     pub fn flush_part(&mut self) -> Result<Option<FlushPart>, EngineError> {
         let Some(mut flush) = self.flush.take() else { return Ok(None) };
         let has_batches = flush.has_batches();
@@ -327,14 +333,15 @@ impl Tree {
         Ok(Some(FlushPart { has_batches, share_done: self.share_flushed() }))
     }
 
-    /// Makes the rows of these layers durable at once, under `mark`.
+    /// Durably writes the rows of `layers` in a single transaction, and records `mark` as their WAL position.
     pub fn checkpoint<'a>(
         &mut self,
         layers: impl IntoIterator<Item = &'a Layer>,
         mark: Mark,
         occasion: Occasion,
     ) -> Result<(), EngineError> {
-        // The flush under way must not write its older rows over these. A copy would lack its parts.
+        // Abandon the flush in progress, which would otherwise overwrite these rows with older ones. Abandon any
+        // rewrite too, because its copy would lack the rows that the flush has already written.
         if self.flush.take().is_some() {
             self.rewrite = None;
         }
@@ -351,7 +358,7 @@ impl Tree {
     }
 }
 
-/// Space.
+/// Space reclamation.
 impl Tree {
     pub fn sizes(&self) -> &Sizes {
         &self.sizes
@@ -361,17 +368,17 @@ impl Tree {
         &self.extents
     }
 
-    /// Bytes of the extents that cannot be freed, since deferred rows may point into them.
+    /// Returns the total size in bytes of the extents that cannot be freed because deferred rows may point into them.
     pub fn bytes_kept_for_deferred(&self) -> u64 {
         self.tables.deferred.oldest.map_or(0, |oldest| self.extents.bytes_since(oldest))
     }
 
-    /// Bytes of the replaced files that views keep open.
+    /// Returns the total size in bytes of the files that rewrites have replaced, but that views still keep open.
     pub fn bytes_of_old_files(&self) -> u64 {
         self.retired.bytes_of_files()
     }
 
-    /// Bytes of the disk that redb uses. Reads all pages.
+    /// Returns the disk space in bytes of the pages that redb has allocated. Reads all pages.
     pub fn bytes_used(&self) -> Result<u64, EngineError> {
         let transaction = self.database.begin_write().map_err(EngineError::disk)?;
         let stats = transaction.stats().map_err(EngineError::disk)?;
@@ -387,27 +394,28 @@ impl Tree {
         self.file_bytes
     }
 
-    /// The file occupies so many bytes. Gives the last such figure, or zero.
+    /// Records the measured size of the redb file. Returns the previous measurement, or zero if there was none.
     pub fn note_file_bytes(&mut self, bytes: u64) -> u64 {
         std::mem::replace(&mut self.file_bytes, bytes)
     }
 
-    /// The file has been seen with this density.
+    /// Records an observed ratio of file bytes to row bytes, keeping the lowest.
     pub fn note_density(&mut self, density: f64) {
         self.density = self.density.min(density);
     }
 
-    /// Whether [`Self::release`] would give space back.
+    /// Returns whether [`Self::release`] would free any space.
     pub fn can_release(&self) -> bool {
         !self.is_flushing() && self.retired.has_unseen()
     }
 
-    /// Gives the space back that no view can see. It waits for the end of a flush, whose extent is not listed yet.
+    /// Frees the extents and replaced files that no view can read. Does nothing during a flush, whose new extent is not
+    /// registered yet.
     pub fn release(&mut self) -> Result<(), EngineError> {
         if self.is_flushing() {
             return Ok(());
         }
-        // The last one goes first, so that each can shorten the file.
+        // Release from the end of the file backwards, so that each release can truncate the file.
         for offset in self.retired.take_unseen().into_iter().rev() {
             self.extents.release(offset, self.tables.long_values()).map_err(EngineError::disk)?;
         }
@@ -418,18 +426,19 @@ impl Tree {
         self.rewrite.is_some()
     }
 
-    /// Begins a copy of the file at `path`, which is this one.
+    /// Starts a rewrite of this tree's file, which is located at `path`.
     pub fn begin_rewrite<D: Disk>(&mut self, disk: &D, path: &Path) -> Result<(), EngineError> {
         self.rewrite = Some(Rewrite::begin(disk, path, self.sizes.copy_cache_bytes(), &self.health)?);
         Ok(())
     }
 
-    /// Closes the copy. Its file stays.
+    /// Abandons the rewrite in progress. The partial copy is closed, but not deleted.
     pub fn abandon_rewrite(&mut self) {
         self.rewrite = None;
     }
 
-    /// Copies a part of the file, which occupies `bytes`. Whether that was the last one, and the copy has replaced it.
+    /// Copies the next portion of the file, which occupies `bytes` on disk. Returns true if the copy is complete and
+    /// has replaced the file.
     pub fn rewrite_part<D: Disk>(&mut self, disk: &D, path: &Path, bytes: u64) -> Result<bool, EngineError> {
         assert!(!self.is_flushing(), "a copy would get half of a flush");
         let mut rewrite = self.rewrite.take().expect("a rewrite has begun");
@@ -440,7 +449,7 @@ impl Tree {
         probe!(DiskSpace, "a running node rewrites a file that is mostly free");
         close(disk, &aside(path), rewrite.finish(&self.database)?, &self.health)?;
         replace(disk, path)?;
-        // redb cannot enlarge the cache of an open file.
+        // Reopen the copy with the full cache size, because redb cannot resize the cache of an open file.
         let file = disk.open(path).map_err(EngineError::disk)?;
         let database = reattach(file, self.sizes.file_cache_bytes(), self.health.clone())?;
         let old = std::mem::replace(&mut self.database, database);

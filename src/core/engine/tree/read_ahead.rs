@@ -1,10 +1,10 @@
-//! Reads the long values of a scan. A flush writes its values in the order of their keys, so those of neighbouring rows
-//! often lie side by side, and one system call reads several. A value that a newer change hides is not read at all.
-//! Once a value is cold, the reads of all others that were looked at begin at once.
+//! Batches the value log reads of a scan. A flush writes its values in key order, so the values of adjacent rows are
+//! often contiguous, and one system call can read several. A value that a newer change shadows is not read at all. If a
+//! value is not cached, reads are started immediately for all other values in the look-ahead window.
 //!
-//! Invariant: a value that cannot be read with its neighbours is read alone when the scan reaches it. So damage fails
-//! the same row as without this module
-//! (test `a_scan_reads_the_neighbours_of_a_damaged_value_and_no_hidden_value`).
+//! Invariant: a value that cannot be read together with its neighbours is read on its own when the scan reaches it. So
+//! corruption fails the same row as it would without batching (test
+//! `a_scan_reads_the_neighbours_of_a_damaged_value_and_no_hidden_value`).
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -20,18 +20,22 @@ use crate::{
     threshold::{Threshold, threshold},
 };
 
-/// Rows that are looked at together. Their number doubles up to this, so that a short scan reads little in vain.
+/// Maximum size of the look-ahead window in rows. The window doubles up to this size, so that a short scan wastes few
+/// reads.
 const ROWS_MAX: usize = 32;
-/// The same while values are cold. Few of the rows may have a long one.
+/// Maximum size of the look-ahead window in rows while values are uncached. It is larger because only a few of the rows
+/// may have a value in the value log.
 const COLD_ROWS_MAX: usize = 1024;
-/// No row is added once they have so many bytes.
+/// The look-ahead window stops growing once its values total this many bytes.
 const BYTES_MAX: Threshold<u64> = threshold!("read-ahead-bytes", 64 << 10);
-/// Bytes between two values that are cheaper to read than another system call.
+/// Maximum gap in bytes between two values that are read together. Reading such a gap is cheaper than another system
+/// call.
 const GAP_BYTES_MAX: u64 = 4 << 10;
-/// Bytes that a long scan reads for a cold value at least. The system must keep so many of each extent in its cache.
+/// Minimum number of bytes that a long scan reads ahead at an uncached value. The page cache must retain this much of
+/// each extent.
 const WINDOW_BYTES: u64 = 32 << 10;
 
-/// A value, or the pointer from which it has yet to be read.
+/// A value that is already in memory, or a pointer to one that has yet to be read from the value log.
 pub enum Located {
     Value(Bytes),
     Pointer(ValuePointer),
@@ -54,14 +58,14 @@ impl Scanned for Located {
 
 type Row<T> = Result<(Vec<u8>, T), EngineError>;
 
-/// The rows of a scan, with their values.
+/// An iterator that resolves the value pointers of a scan, reading adjacent values together.
 pub struct ReadAhead<I> {
     rows: I,
     tables: Arc<Tables>,
     table: Table,
-    /// Rows that were taken from `rows`, and not given on yet.
+    /// The look-ahead window: rows taken from `rows` but not yet returned.
     ahead: VecDeque<Row<Located>>,
-    /// The number of rows for the next look ahead.
+    /// The size in rows of the next look-ahead window.
     next_rows: usize,
     buffer: Vec<u8>,
 }
@@ -71,7 +75,8 @@ impl<I: Iterator<Item = Row<Located>>> ReadAhead<I> {
         ReadAhead { rows, tables, table, ahead: VecDeque::new(), next_rows: 1, buffer: Vec::new() }
     }
 
-    /// Takes the rows from `first` on. Gives the pointers to their long values, each with the index of its row.
+    /// Fills the look-ahead window, starting with `first`. Returns the value pointers in it, each with the index of its
+    /// row.
     fn look_ahead(&mut self, first: Row<Located>) -> Vec<(ValuePointer, usize)> {
         let (mut pointers, mut bytes) = (Vec::with_capacity(self.next_rows.min(ROWS_MAX)), 0);
         for row in std::iter::once(first).chain(&mut self.rows).take(self.next_rows) {
@@ -93,10 +98,10 @@ impl<I: Iterator<Item = Row<Located>>> ReadAhead<I> {
         pointers
     }
 
-    /// Replaces `pointers` by their values, as far as the patience of this thread allows.
+    /// Replaces `pointers` with their values. Uncached values are read only if the current thread may block.
     fn read_neighbours(&mut self, mut pointers: Vec<(ValuePointer, usize)>) -> Result<(), EngineError> {
         let end = |pointer: &ValuePointer| pointer.offset + u64::from(pointer.bytes);
-        // A long value has a read of its own, which saves its copy.
+        // Leave very large values to be read individually, which avoids a copy.
         pointers.retain(|(pointer, _)| u64::from(pointer.bytes) < BYTES_MAX.get());
         pointers.sort_unstable_by_key(|(pointer, _)| pointer.offset);
         let mut cold_runs = Vec::new();
@@ -110,7 +115,7 @@ impl<I: Iterator<Item = Row<Located>>> ReadAhead<I> {
             return Ok(());
         }
         self.next_rows = (2 * self.next_rows).clamp(ROWS_MAX, COLD_ROWS_MAX);
-        // The later rows of a long scan have their values behind these, in the same extents.
+        // A long scan reads ahead further, because the values of its later rows follow these in the same extents.
         let bytes_min = if self.next_rows == COLD_ROWS_MAX { WINDOW_BYTES } else { 0 };
         for run in &cold_runs {
             let start = run[0].0.offset;
@@ -119,7 +124,8 @@ impl<I: Iterator<Item = Row<Located>>> ReadAhead<I> {
         cold_runs.into_iter().try_for_each(|run| self.read_run(run, true).map(drop))
     }
 
-    /// Replaces the pointers of neighbours by their values, as far as these are sound. False if they are cold.
+    /// Reads a group of adjacent values with one system call, and replaces the pointers of those that are intact.
+    /// Returns false if the values are not cached and `may_wait` is false.
     fn read_run(&mut self, run: &[(ValuePointer, usize)], may_wait: bool) -> Result<bool, EngineError> {
         let first = &run[0].0;
         let last = &run[run.len() - 1].0;
@@ -138,7 +144,8 @@ impl<I: Iterator<Item = Row<Located>>> ReadAhead<I> {
             let Ok((key, located)) = &mut self.ahead[*index] else { unreachable!("this row has a pointer") };
             let value = &buffer[(pointer.offset - first.offset) as usize..][..pointer.bytes as usize];
             if pointer.is_of(key, value) {
-                // A slice would keep the whole buffer in memory, and answers count only the value.
+                // Copy the value: a slice would pin the whole buffer, while the memory budget for responses counts only
+                // the value.
                 *located = Located::Value(Bytes::copy_from_slice(value));
             }
         }

@@ -1,4 +1,5 @@
-//! The states of the tree that views may still have, and the extents and files that only those states need.
+//! Tracks the old versions of the tree that views may still hold, and the extents and files that only those versions
+//! need.
 
 use std::{
     collections::BTreeMap,
@@ -16,19 +17,20 @@ use crate::{
     planted,
 };
 
+/// The extents and files that are no longer in use, but cannot be released until older views are dropped.
 #[derive(Default)]
 pub struct Retired {
-    /// The present state. Each flush makes a new one.
+    /// The current version of the tree. Each flush creates a new one.
     present: StateNumber,
     states: BTreeMap<StateNumber, Weak<Tables>>,
-    /// The offsets of free extents, each with the states that can see it.
+    /// The offset of each freed extent, with the range of versions that can read it.
     extents: BTreeMap<u64, Range<StateNumber>>,
     files: Vec<OldFile>,
-    /// The first state of the present file.
+    /// The first version that uses the current redb file.
     file_since: StateNumber,
 }
 
-/// A file that a rewrite has replaced. It keeps its space until it is closed.
+/// A redb file that a rewrite has replaced. It occupies disk space until it is closed.
 struct OldFile {
     _database: Database,
     bytes: u64,
@@ -36,13 +38,13 @@ struct OldFile {
 }
 
 impl Retired {
-    /// The state that the flush under way will leave.
+    /// Returns the version that the flush in progress will create.
     pub fn next_state(&self) -> StateNumber {
         self.present.next()
     }
 
-    /// `tables`, the present state, are replaced. The next state does not need these `extents`, which come with their
-    /// first states.
+    /// Retires the current version, `tables`, and advances the version number. `extents` lists the extents that the new
+    /// version does not need, each with its offset and the first version that could read it.
     pub fn add_state(&mut self, tables: &Arc<Tables>, extents: Vec<(u64, StateNumber)>) {
         let tables = Arc::downgrade(tables);
         planted!(ReleaseUnderView, let tables = Weak::new());
@@ -51,13 +53,15 @@ impl Retired {
         self.extents.extend(extents.into_iter().map(|(offset, first)| (offset, first..self.present)));
     }
 
-    /// The present state is the first one that does not need `database`, a file of so many `bytes`.
+    /// Retires `database`, a replaced file that occupies `bytes` on disk. The current version is the first that does
+    /// not use it.
     pub fn add_file(&mut self, database: Database, bytes: u64) {
         let states = std::mem::replace(&mut self.file_since, self.present)..self.present;
         self.files.push(OldFile { _database: database, bytes, states });
     }
 
-    /// No state has seen the free extents at these offsets.
+    /// Registers unused ranges of the value log at these offsets. No version can read them, so they can be released
+    /// immediately.
     pub fn add_gaps(&mut self, offsets: Vec<u64>) {
         self.extents.extend(offsets.into_iter().map(|offset| (offset, StateNumber(0)..StateNumber(0))));
     }
@@ -66,7 +70,7 @@ impl Retired {
         self.files.iter().map(|file| file.bytes).sum()
     }
 
-    /// Bytes of memory that views keep for deferred rows, beside those of the `present` state.
+    /// Returns the memory in bytes that old views pin for deferred rows, in addition to what the `present` rows use.
     pub fn bytes_of_deferred(&self, present: &Deferred) -> usize {
         let (mut runs, mut slots) = (BTreeMap::new(), 0);
         for tables in self.states.values().filter_map(Weak::upgrade) {
@@ -78,13 +82,15 @@ impl Retired {
         runs.values().sum::<usize>() + slots
     }
 
-    /// Whether [`Self::take_unseen`] would find something.
+    /// Returns whether any retired extent or file is no longer visible to a view, so that [`Self::take_unseen`] would
+    /// release it.
     pub fn has_unseen(&self) -> bool {
         let mut states = self.extents.values().chain(self.files.iter().map(|file| &file.states));
         states.any(|states| !is_viewed(&self.states, states))
     }
 
-    /// Closes the files that no view can see, and gives the offsets of such extents, ascending.
+    /// Closes the retired files that no view can read, and returns the offsets of the extents that none can read, in
+    /// ascending order.
     pub fn take_unseen(&mut self) -> Vec<u64> {
         self.states.retain(|_, tables| tables.strong_count() > 0);
         self.files.retain(|file| is_viewed(&self.states, &file.states));
@@ -92,7 +98,7 @@ impl Retired {
     }
 }
 
-/// Whether a view has one of the `wanted` states.
+/// Returns whether any view still holds a version in the range `wanted`.
 fn is_viewed(states: &BTreeMap<StateNumber, Weak<Tables>>, wanted: &Range<StateNumber>) -> bool {
     states.range(wanted.clone()).any(|(_, tables)| tables.strong_count() > 0)
 }

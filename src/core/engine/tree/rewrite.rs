@@ -1,9 +1,11 @@
-//! Copies the rows of redb's file into a new one, beside the commits. redb reuses free pages, but returns almost none
-//! to the disk. The new file takes the name of the old one when it is complete and durable; a start removes it before.
-//! (redb's own compaction now and then commits in one phase. After a power cut it would read pages that were never
-//! synced, and a checksum cannot tell those from damage.)
+//! Compacts the redb file by copying its rows into a new file, concurrently with commits. redb reuses free pages, but
+//! returns almost none to the file system. The copy is renamed over the old file once it is complete and durable, and
+//! startup removes an unfinished copy.
 //!
-//! Invariant: between two flushes, the rows of the new file are those of the old one. Each flush writes to both
+//! redb's own compaction is not used, because it sometimes commits in a single phase. After a power failure, redb would
+//! then read pages that were never synced, and a checksum cannot distinguish those from corruption.
+//!
+//! Invariant: between flushes, the rows in the new file match those in the old one, because each flush writes to both
 //! (test `a_commit_is_atomic_and_durable`).
 
 use std::{path::Path, sync::Arc};
@@ -32,15 +34,15 @@ use crate::{
     env::Disk,
 };
 
-/// A copy under way.
+/// A rewrite in progress: the new file, and how far the copy has advanced.
 pub struct Rewrite {
     database: Database,
-    /// The next row to copy: the place of its table in [`Table::JOURNALED`], and its key.
+    /// The next row to copy: the index of its table in [`Table::JOURNALED`], and its key.
     next: (usize, Vec<u8>),
 }
 
 impl Rewrite {
-    /// Begins a copy of the file at `path`.
+    /// Starts a rewrite of the file at `path` by creating the temporary file for its copy.
     pub fn begin<D: Disk>(
         disk: &D,
         path: &Path,
@@ -51,14 +53,15 @@ impl Rewrite {
         Ok(Rewrite { database: attach(file, cache_bytes, health.clone())?, next: (0, Vec::new()) })
     }
 
-    /// Writes rows of the old file to the new one. Each flush must pass its rows on, since the copy may be past them.
+    /// Writes `rows` to the new file. Every flush must pass its rows here too, because the copy may already be past
+    /// their keys.
     pub fn write(&self, rows: &[Row], old: &Tables) -> Result<(), EngineError> {
         let transaction = self.database.begin_write().map_err(EngineError::disk)?;
         write_rows(&transaction, rows, old.index.as_ref(), |_, _, _, _| Ok(()))?;
         transaction.commit().map_err(EngineError::disk)
     }
 
-    /// Copies about `bytes` of the rows of `old`. Whether there are more.
+    /// Copies about `bytes` more bytes of rows from `old`. Returns whether any rows remain.
     pub fn copy_part(&mut self, old: &Tables, mut bytes: usize) -> Result<bool, EngineError> {
         let mut rows = Vec::new();
         let tables = if old.heads.is_some() { Table::JOURNALED } else { Table::ALL };
@@ -77,7 +80,7 @@ impl Rewrite {
         self.write(&rows, old).map(|()| self.next.0 < tables.len())
     }
 
-    /// Completes the new file, durably.
+    /// Copies the engine's internal tables from `old`, commits the new file durably, and returns it.
     pub fn finish(self, old: &Database) -> Result<Database, EngineError> {
         let mut transaction = self.database.begin_write().map_err(EngineError::disk)?;
         transaction.set_quick_repair(true);
@@ -91,9 +94,9 @@ impl Rewrite {
     }
 }
 
-/// Copies the tables of the engine itself.
+/// Copies the engine's internal tables: the WAL position, the startup count, the extents, the slices and the runs.
 fn copy_own_tables(from: &ReadTransaction, to: &WriteTransaction) -> Result<(), EngineError> {
-    // These two have been copied with the rows, and may have none.
+    // The headers and the index were written along with the rows. Create their tables in case they are empty.
     let names = Vec::from_iter(from.list_tables().map_err(EngineError::disk)?.map(|table| table.name().to_owned()));
     if names.iter().any(|name| name == Table::Heads.definition().name()) {
         to.open_table(Table::Heads.definition()).map_err(EngineError::disk)?;

@@ -1,4 +1,4 @@
-//! Writes changed rows into a transaction of redb.
+//! Writes changed rows to a redb transaction.
 
 use std::ops::Bound;
 
@@ -22,20 +22,21 @@ use crate::{
     threshold::{Threshold, threshold},
 };
 
-/// Rows whose leaves are read side by side.
+/// The number of rows whose leaves a flush prefetches concurrently.
 const PREFETCHED_ROWS: Threshold<usize> = threshold!("flush-prefetch-rows", 256);
 
-/// So many rows that are neighbours in the tree are worth a cursor.
+/// Minimum number of rows that must be adjacent in the B-tree to be worth a bulk insert or removal.
 const NEIGHBOURS_MIN: Threshold<usize> = threshold!("cursor-rows", 16);
 
-/// Bytes that a row costs redb beside its key and its value, about.
+/// The approximate overhead of a row in redb, in bytes, in addition to its key and value.
 pub const ROW_BYTES: usize = 64;
 
-/// A change: `None` removes the row.
+/// A change to one row: its table, its key and its new value. A value of `None` is a deletion.
 pub type Row = (Table, Key, Option<Bytes>);
 
-/// Writes rows, removals included: an earlier flush that ended in the middle may have written the row. `on_change` gets
-/// table, key, the old row and the new one. Gives the bytes of the pages that it has replaced, at most about.
+/// Writes `rows` to `transaction`, and returns a rough upper bound on the bytes of the pages that this replaces.
+/// Deletions are always applied, because an interrupted flush may already have written the row. `on_change` is called
+/// with the table, the key, the old value and the new value of each row.
 pub fn write_rows(
     transaction: &WriteTransaction,
     rows: &[Row],
@@ -68,10 +69,10 @@ pub fn write_rows(
 }
 
 type Open<'a> = redb::Table<'a, &'static [u8], &'static [u8]>;
-/// Takes the place of a row among those of its table, and the old row.
+/// A callback for each written row. It receives the row's index among the rows of its table, and the old value.
 type Note<'a> = &'a mut dyn FnMut(usize, Option<&[u8]>) -> Result<(), EngineError>;
 
-/// Writes the rows of one table. Gives the number of those that it has looked up one by one.
+/// Writes the rows of one table, and returns the number of B-tree lookups that this took.
 fn write_table(open: &mut Open, rows: &[Row], note: Note) -> Result<usize, EngineError> {
     let neighbours_min = NEIGHBOURS_MIN.get();
     let mut next = 0;
@@ -85,7 +86,7 @@ fn write_table(open: &mut Open, rows: &[Row], note: Note) -> Result<usize, Engin
                 Some(_) => insert_into_gap(open, &rows[first..], note)?,
                 None => remove_neighbours(open, &rows[first..], note)?,
             };
-            // A try costs a lookup, so scattered rows make few of them.
+            // A bulk attempt costs a lookup, so back off after one that found too few adjacent rows.
             next_try = if next - first >= neighbours_min { next } else { next + neighbours_min };
             if next > first {
                 lookups += 1;
@@ -108,8 +109,8 @@ fn write_table(open: &mut Open, rows: &[Row], note: Note) -> Result<usize, Engin
     Ok(lookups)
 }
 
-/// Inserts the first rows, if many of them are new and have no row of the tree between them. Gives their number. A
-/// cursor fills its leaves, while `insert` splits each one in the middle.
+/// Bulk-inserts the leading rows, if enough of them are new and have no existing row between them. Returns how many
+/// were inserted. A cursor fills each leaf completely, whereas `insert` splits leaves in the middle.
 fn insert_into_gap(open: &mut Open, rows: &[Row], note: Note) -> Result<usize, EngineError> {
     let mut gap = open.lower_bound_mut(Bound::Included(&rows[0].1[..])).map_err(EngineError::disk)?;
     let end = gap.peek_next().map_err(EngineError::disk)?.map(|(key, _)| Key::new(key.value()));
@@ -125,8 +126,8 @@ fn insert_into_gap(open: &mut Open, rows: &[Row], note: Note) -> Result<usize, E
     Ok(count)
 }
 
-/// Does the first removals, as far as no other row of the tree lies between them. Gives their number. `retain_in` frees
-/// whole leaves, while `remove` and a cursor change a leaf for each row.
+/// Applies the leading deletions in bulk, up to the first existing row that is not being deleted. Returns how many were
+/// applied. `retain_in` frees whole leaves, whereas `remove` and a cursor modify a leaf for each row.
 fn remove_neighbours(open: &mut Open, rows: &[Row], note: Note) -> Result<usize, EngineError> {
     planted!(FlushNoRemovals, return Ok(0));
     let first = &rows[0].1[..];
@@ -150,9 +151,10 @@ fn remove_neighbours(open: &mut Open, rows: &[Row], note: Note) -> Result<usize,
     Ok(count)
 }
 
-/// As [`write_rows`], for the file that has the state `before` apart from earlier calls. redb would wait for each cold
-/// leaf in turn, so the leaves of many rows are read side by side first. That is needless for rows that
-/// `are_dense`, whose few leaves their commands have just read. `extents` count the long values.
+/// Writes rows like [`write_rows`], and updates the live bytes in `extents`. `before` is the state of the file before
+/// the current flush. redb would block on each uncached leaf in turn, so the leaves of many rows are first prefetched
+/// concurrently. Rows marked in `are_dense` skip the prefetch, because their commands have just read the few leaves
+/// involved.
 pub fn write_rows_prefetched(
     transaction: &WriteTransaction,
     (rows, are_dense): (&[Row], &[bool]),
@@ -165,7 +167,7 @@ pub fn write_rows_prefetched(
     for rows in rows.chunk_by(|a, b| a.0 == b.0).flat_map(|rows| rows.chunks(PREFETCHED_ROWS.get())) {
         let scattered = rows.iter().filter(|_| are_dense.next() != Some(&true));
         let scattered = Vec::from_iter(scattered.map(|(_, key, _)| &key[..]));
-        // A prefetch looks each key up once more, which cached data need not pay for.
+        // Prefetch only after a recent cache miss: it costs an extra lookup per key, which is wasted on cached data.
         if !scattered.is_empty() && health.take_has_missed() {
             probe!(Engine, "a flush reads the leaves of many rows side by side");
             before.in_tree(rows[0].0).prefetch(scattered)?;

@@ -1,11 +1,13 @@
-//! The [deferred](crate::engine::tree::deferred) rows on disk. Each flush saves its own rows as a run, and the first
-//! and last keys of its slice. From these a start finds the rows that still wait. Without the slices it would begin
-//! their round anew, and a node that restarts more often than it ends a round would never free a run or an extent.
+//! Persists the [deferred](crate::engine::tree::deferred) rows in redb. Each flush saves its own rows as a run, along
+//! with the first and last keys of its slice. From these, startup reconstructs which rows are still deferred. Without
+//! the slices, every startup would begin a new round, and a node that restarts more often than it completes a round
+//! would never free a run or an extent.
 //!
 //! Invariants:
-//! - redb has the runs of all flushes from that of the oldest deferred row on (asserted in `tree/audit.rs`);
-//! - a slice counts only beside the last piece of its own run. A build that knows no slices leaves them behind when it
-//!   removes runs, and may use their numbers again (by construction).
+//! - redb holds the runs of all flushes, starting with the one that wrote the oldest deferred row (asserted in
+//!   `tree/audit.rs`);
+//! - a stored slice is valid only if its run has the end marker. Older builds that did not know about slices left them
+//!   behind when they removed runs, and may have reused their flush numbers (by construction).
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -27,26 +29,28 @@ use crate::{
     threshold::{Threshold, threshold},
 };
 
-/// The runs, by flush and piece.
+/// The redb table that holds the runs in chunks, keyed by flush number and chunk number.
 pub const RUNS: TableDefinition<(u64, u32), &[u8]> = TableDefinition::new("runs");
-/// The round after each flush, and the spans of its slice.
+/// The redb table that maps each flush number to the round in progress after that flush, and to the key spans of its
+/// slice.
 pub const SLICES: TableDefinition<u64, (u64, Vec<Keys>)> = TableDefinition::new("slices");
 
 type Keys = (&'static [u8], &'static [u8]);
 
-/// Bytes of a piece of a run. redb rounds a page up to a power of two.
+/// The size in bytes of a stored chunk of a run. It is slightly below a power of two, because redb rounds a page up to
+/// one.
 const PIECE_BYTES: Threshold<usize> = threshold!("run-piece-bytes", (64 << 10) - 64);
-/// The number of an empty piece, which says that the flush has saved its slice.
+/// The chunk number of an empty end marker, which records that the flush has also saved its slice.
 pub const LAST_PIECE: u32 = u32::MAX;
-/// Pieces of a run whose reads are under way at once.
+/// The number of chunks that are read ahead when a run is loaded.
 const PIECES_AHEAD: u32 = 32;
 
-/// The last flush that has saved a run.
+/// Returns the number of the last flush that saved a run, or zero if there is none.
 pub fn last(transaction: &ReadTransaction) -> Result<FlushNumber, redb::Error> {
     Ok(FlushNumber(transaction.open_table(RUNS)?.last()?.map_or(0, |(key, _)| key.value().0)))
 }
 
-/// The deferred rows of a file; `None` if its runs have more than `bytes_max` bytes.
+/// Loads the deferred rows of a file. Returns `None` if its runs exceed `bytes_max` bytes.
 pub fn open(transaction: &ReadTransaction, mut bytes_max: usize) -> Result<Option<Deferred>, redb::Error> {
     let (table, mut encoded, mut sliced) = (transaction.open_table(RUNS)?, BTreeMap::<_, Vec<u8>>::new(), Vec::new());
     for piece in table.iter()? {
@@ -65,7 +69,7 @@ pub fn open(transaction: &ReadTransaction, mut bytes_max: usize) -> Result<Optio
         let Some(bytes_left) = bytes_max.checked_sub(piece.value().len()) else { return Ok(None) };
         bytes_max = bytes_left;
         encoded.entry(FlushNumber(flush)).or_default().extend_from_slice(piece.value());
-        // Growing vectors would take up to twice the memory.
+        // Trim the previous run's buffer, whose spare capacity could otherwise double the memory used.
         encoded.range_mut(..FlushNumber(flush)).next_back().into_iter().for_each(|(_, run)| run.shrink_to_fit());
     }
     let runs = encoded.into_iter().map(|(flush, bytes)| Run::decode(flush, bytes).ok_or_else(ends_inside_row));
@@ -76,7 +80,8 @@ fn ends_inside_row() -> redb::Error {
     redb::Error::Corrupted("a run ends inside a row".into())
 }
 
-/// The rows of `runs` that no later run has replaced, and that no slice of the `sliced` flushes has moved.
+/// Returns the rows of `runs` that are still deferred: those not overwritten by a later run, and not moved into the
+/// B-tree by the slice of one of the `sliced` flushes.
 pub fn waiting(transaction: &ReadTransaction, runs: Vec<Run>, sliced: &[u64]) -> Result<Deferred, redb::Error> {
     let table = match transaction.open_table(SLICES) {
         Err(TableError::TableDoesNotExist(_)) => return Ok(Deferred::of_runs(runs, &[], FlushNumber(0))),
@@ -92,13 +97,14 @@ pub fn waiting(transaction: &ReadTransaction, runs: Vec<Run>, sliced: &[u64]) ->
     Ok(Deferred::of_runs(runs, &slices, FlushNumber(round)))
 }
 
-/// The newest row of each key in the runs of a file, ascending. It keeps about one piece of each run in memory.
+/// A k-way merge over the stored runs, which yields the newest row of each key in ascending order. It keeps about one
+/// chunk per run in memory.
 pub struct Merge {
-    /// The next row of each run, by its key and the newest run first.
+    /// The next row of each run, ordered by key and then newest run first.
     next: BTreeMap<(Key, Reverse<u64>), (Option<Bytes>, Reader)>,
 }
 
-/// The rest of a run.
+/// The read position in a stored run: its buffered bytes, and the next chunk to load.
 #[derive(Default)]
 struct Reader {
     bytes: BytesMut,
@@ -116,7 +122,8 @@ impl Merge {
         Ok(merge)
     }
 
-    /// The next rows, `rows_max` at most. `transaction` may be a later one with the same runs.
+    /// Returns up to `rows_max` further rows. `transaction` may be newer than that of the previous call, as long as it
+    /// has the same runs.
     pub fn take(&mut self, transaction: &ReadTransaction, rows_max: usize) -> Result<Vec<rows::Row>, redb::Error> {
         let (table, mut rows) = (transaction.open_table(RUNS)?, Vec::<rows::Row>::new());
         while let Some(first) = self.next.first_entry() {
@@ -133,7 +140,7 @@ impl Merge {
         Ok(rows)
     }
 
-    /// Lists the next row of the run of `flush`, if there is one.
+    /// Reads the next row of the run of `flush`, if there is one, and queues it for merging.
     fn advance(
         &mut self,
         table: &ReadOnlyTable<(u64, u32), &[u8]>,
@@ -156,7 +163,8 @@ impl Merge {
     }
 }
 
-/// Saves the run and the slice of `flush`, in the transaction that completes the slice.
+/// Saves the run and the slice of `flush`. Must be called in the transaction that finishes writing the slice to the
+/// B-tree.
 pub fn save(
     FlushNumber(flush): FlushNumber,
     run: &Run,
@@ -175,7 +183,7 @@ pub fn save(
     Ok(())
 }
 
-/// Removes the runs and slices of the flushes before this one.
+/// Removes the runs and slices of all flushes before `flush`.
 pub fn remove_before(FlushNumber(flush): FlushNumber, transaction: &WriteTransaction) -> Result<(), redb::Error> {
     let (mut runs, mut slices) = (transaction.open_table(RUNS)?, transaction.open_table(SLICES)?);
     while runs.first()?.is_some_and(|(key, _)| key.value().0 < flush) {

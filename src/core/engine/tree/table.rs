@@ -1,4 +1,4 @@
-//! One table of redb, as of one commit. Its reads have the [`Patience`] of their thread, and its scans read ahead.
+//! One redb table as of one commit. Reads follow the [`Patience`] of the current thread, and scans read ahead.
 
 use std::{
     ops::Bound,
@@ -22,7 +22,8 @@ use crate::{
     types::{KeyRange, Order},
 };
 
-/// A scan that meets a cold leaf begins to read so many. The number doubles, so that a short scan reads little in vain.
+/// The initial and the maximum number of leaves that a scan reads ahead at an uncached leaf. The number doubles with
+/// each miss, so that a short scan wastes few reads.
 const LEAVES_AHEAD: (usize, usize) = (4, 64);
 
 pub type Definition = TableDefinition<'static, &'static [u8], &'static [u8]>;
@@ -30,15 +31,15 @@ type Guard = OwnedAccessGuard<&'static [u8]>;
 type Rows = ReadOnlyTable<&'static [u8], &'static [u8]>;
 
 pub struct TreeTable {
-    /// `None` if the table has a single, long row, and is opened for each read. redb keeps the root page of an open
-    /// table in memory, outside its cache. It splits a leaf that outgrows a page, so only such a root is long. A raft
-    /// entry of 8 MB would take 16 MB in each state that a view holds.
+    /// The open redb table, or `None` if it has a single long row and is reopened for each read. redb keeps the root
+    /// page of an open table in memory, outside its cache. It splits any other leaf that outgrows a page, so only such
+    /// a root can be large. An 8 MB raft entry would otherwise pin 16 MB in every version that a view holds.
     rows: Option<Rows>,
-    /// The table whose patience its reads have, and which their misses name.
+    /// The logical table that determines the blocking mode of reads, and that cache misses report.
     counts_as: Table,
     definition: Definition,
     transaction: Arc<ReadTransaction>,
-    /// It is opened at the first cold read, unless `rows` are closed.
+    /// The handle for prefetching, opened at the first cache miss. It is not kept if `rows` is `None`.
     pages: OnceLock<Pages>,
 }
 
@@ -47,7 +48,7 @@ fn is_one_long_row(rows: &Rows) -> Result<bool, StorageError> {
 }
 
 impl TreeTable {
-    /// `None` if the file has no such table.
+    /// Opens a table, or returns `None` if the file has no such table.
     pub fn open(
         transaction: &Arc<ReadTransaction>,
         definition: Definition,
@@ -87,12 +88,12 @@ impl TreeTable {
         self.with_rows(|rows| rows.get_owned(key))
     }
 
-    /// The rows with `start <= key < end`, ascending. An empty `end` is no end.
+    /// Returns an ascending cursor over the rows with `start <= key < end`. An empty `end` means unbounded.
     pub fn cursor(self: &Arc<Self>, start: &[u8], end: &[u8]) -> Cursor {
         self.cursor_in(Order::Ascending, start, end)
     }
 
-    /// As [`Self::cursor`], in either order.
+    /// Returns a cursor over the rows with `start <= key < end` in the given `order`. An empty `end` means unbounded.
     pub fn cursor_in(self: &Arc<Self>, order: Order, start: &[u8], end: &[u8]) -> Cursor {
         let (start, end) = (start.to_vec(), end.to_vec());
         Cursor {
@@ -107,7 +108,8 @@ impl TreeTable {
         }
     }
 
-    /// Brings the leaves of `keys`, which ascend, into the caches. It waits for the disk, but not for each of them.
+    /// Loads the leaves that hold `keys` into the caches. `keys` must be sorted. Blocks on the disk, but the reads run
+    /// concurrently.
     pub fn prefetch(&self, keys: Vec<&[u8]>) -> Result<(), EngineError> {
         self.with_pages(|pages| pages.prefetch(keys))
     }
@@ -121,18 +123,19 @@ impl TreeTable {
     }
 }
 
-/// A position in the rows of a range. After an error it is still there.
+/// A cursor over a key range of a redb table. It keeps its position after an error, so the read can be retried.
 pub struct Cursor {
     table: Arc<TreeTable>,
     start: Vec<u8>,
     end: Vec<u8>,
     order: Order,
-    /// It is opened again after a cold page.
+    /// The underlying redb iterator. An uncached page invalidates it, after which it is reopened.
     range: Option<OwnedRange<&'static [u8], &'static [u8]>>,
-    /// The last row that was read; `None` before the first one and at the end.
+    /// The last row that was read, or `None` before the first row and at the end.
     row: Option<(Guard, Guard)>,
+    /// Whether `row` has been consumed, so that [`Self::peek`] must read the next one.
     is_taken: bool,
-    /// The number of leaves for the next read ahead.
+    /// The number of leaves to read ahead at the next cache miss.
     leaves: usize,
 }
 
@@ -140,7 +143,8 @@ pub struct Cursor {
 pub type Pair<'a> = (&'a [u8], &'a [u8]);
 
 impl Cursor {
-    /// The next row. It stays the next one until [`Self::advance`].
+    /// Returns the current row, or `None` at the end. Repeated calls return the same row until [`Self::advance`] is
+    /// called.
     #[inline]
     pub fn peek(&mut self) -> Result<Option<Pair<'_>>, EngineError> {
         if self.is_taken {

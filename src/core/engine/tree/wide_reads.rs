@@ -1,27 +1,31 @@
-//! Widens the reads of long scans. A load, a snapshot and a rewrite leave their leaves side by side in the file, and a
-//! disk reads 128 kB for about the price of one page.
+//! Widens the disk reads of long scans. Bulk loads, raft snapshots and rewrites store their leaves contiguously in the
+//! file, and a disk reads 128 kB at about the cost of a single page.
 
 use std::{collections::VecDeque, ops::Range};
 
 use crate::probe::probe;
 
-/// The bytes of a wide read. Such reads are aligned, so that no two of them overlap.
+/// The size of a wide read in bytes. Wide reads are aligned to this size, so that they do not overlap.
 const WINDOW_BYTES: u64 = 128 << 10;
-/// A page counts as the neighbour of an earlier read up to this distance, since branches lie between the leaves.
+/// Maximum distance in bytes at which a page counts as adjacent to an earlier read. Some distance is allowed because
+/// branch pages lie between the leaves.
 const DISTANCE_MAX: u64 = 8 << 10;
-/// Reads that are remembered. Several scans run at once, and a load may have written several ranges in turn.
+/// The number of recent reads that are remembered. Several scans may run concurrently, and a bulk load may have
+/// interleaved several ranges.
 const RECENT_MAX: usize = 32;
 
-/// The last reads that scans have begun in one file.
+/// The byte ranges that scans have recently started to read from one file, used to detect sequential access.
 #[derive(Debug, Default)]
 pub struct WideReads(VecDeque<Range<u64>>);
 
 impl WideReads {
-    /// The bytes to read for a scan that misses `page`.
+    /// Returns the byte range to read when a scan misses `page`: a whole aligned window if the page is near a recent
+    /// read, and otherwise only the page.
     pub fn widen(&mut self, page: Range<u64>) -> Range<u64> {
         let is_near =
             |read: &Range<u64>| read.start <= page.end + DISTANCE_MAX && page.start <= read.end + DISTANCE_MAX;
-        // A scan also misses a page that is on its way. That is no sign that its neighbours will be needed.
+        // Ignore an earlier read of this same page. A scan also misses a page whose read is still in flight, which is
+        // no evidence of sequential access.
         let read = match self.0.iter().position(|read| *read != page && is_near(read)) {
             Some(place) => {
                 probe!(Engine, "a scan reads neighbouring leaves at once");

@@ -1,14 +1,14 @@
-//! The parts of the [file of long values](crate::engine::value_log) that are in use. Each flush writes one extent. It
-//! is free when redb has no pointer in it any more, and then its space returns to the disk.
+//! Tracks the extents (contiguous byte ranges) of the [value log](crate::engine::value_log) that are in use. Each flush
+//! writes one extent. Once redb has no pointer into an extent, it is freed and its space returns to the file system.
 //!
 //! Invariants:
 //! - extents do not overlap (asserted);
-//! - `live` counts the records that redb has pointers to, and changes in the same transaction as they do
-//!   (asserted in `tree/audit.rs`);
-//! - [deferred](crate::engine::tree::deferred) rows are not counted. So an extent stays while rows of its flush, or of
-//!   an earlier one, are deferred (asserted in `tree/audit.rs`);
-//! - a free extent is used again when that is durable, and no view that can see it is left
-//!   (test `a_commit_is_atomic_and_durable`).
+//! - `live` counts the records that redb points to, and is updated in the same transaction as the pointers (asserted in
+//!   `tree/audit.rs`);
+//! - [deferred](crate::engine::tree::deferred) rows are not counted, so an extent is kept while any rows of its flush
+//!   or of an earlier one are deferred (asserted in `tree/audit.rs`);
+//! - a freed extent is reused only after its removal is durable and no view can read it (test
+//!   `a_commit_is_atomic_and_durable`).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,36 +27,37 @@ use crate::{
     probe::probe,
 };
 
-/// Bytes, live bytes and flush of each extent, by its offset.
+/// The redb table that maps each extent's offset to its length, its live bytes and its flush number.
 pub const EXTENTS: TableDefinition<u64, (u64, u64, u64)> = TableDefinition::new("extents");
 
 struct Extent {
     bytes: u64,
-    /// Bytes of the records that redb has pointers to.
+    /// The total size in bytes of the records that redb points to.
     live: u64,
-    /// The number of the flush that wrote it, or that has written its live values again.
+    /// The flush that wrote this extent, or the later flush that relocated its live values.
     flush: FlushNumber,
-    /// The first state of the tree that can have pointers into it.
+    /// The first version of the tree that can contain pointers into this extent.
     first_state: StateNumber,
 }
 
-/// All extents.
+/// The extents of the value log: those in use, and those that are freed but not yet released.
 #[derive(Default)]
 pub struct Extents {
     used: BTreeMap<u64, Extent>,
-    /// The bytes of free ones that a view may still read, by offset.
+    /// The length of each freed extent that a view may still read, by offset.
     free: BTreeMap<u64, u64>,
-    /// Those that redb has another count of.
+    /// The offsets of the extents whose rows in [`EXTENTS`] are out of date.
     changed: BTreeSet<u64>,
 }
 
+/// Rounds `bytes` up to a whole number of blocks.
 fn blocks(bytes: u64) -> u64 {
     bytes.next_multiple_of(BLOCK_BYTES as u64)
 }
 
 impl Extents {
-    /// The extents of a file of `length` bytes. A crash may have left bytes between them, so all gaps are to be
-    /// [released](Self::release).
+    /// Loads the extents of a value log that is `length` bytes long. Also returns the offsets of the gaps between them,
+    /// which the caller must [release](Self::release), because a crash may have left data there.
     pub fn open(transaction: &ReadTransaction, length: u64) -> Result<(Extents, Vec<u64>), redb::Error> {
         let (mut extents, mut end) = (Extents::default(), 0);
         for row in transaction.open_table(EXTENTS)?.iter()? {
@@ -70,27 +71,27 @@ impl Extents {
         Ok((extents, gaps))
     }
 
-    /// The least length of the file.
+    /// Returns the end of the last extent in use, which is the minimum length of the file.
     pub fn end(&self) -> u64 {
         self.used.last_key_value().map_or(0, |(offset, extent)| offset + extent.bytes)
     }
 
-    /// The number of the last flush that has one.
+    /// Returns the highest flush number of any extent in use.
     pub fn last_flush(&self) -> FlushNumber {
         self.used.values().map(|extent| extent.flush).max().unwrap_or_default()
     }
 
-    /// Bytes of all extents, and of their live records.
+    /// Returns the total size of all extents, and the size of their live records, in bytes.
     pub fn bytes(&self) -> (u64, u64) {
         self.used.values().fold((0, 0), |(all, live), extent| (all + extent.bytes, live + extent.live))
     }
 
-    /// Bytes of the extents of this flush and of later ones.
+    /// Returns the total size in bytes of the extents that belong to `flush` or a later flush.
     pub fn bytes_since(&self, flush: FlushNumber) -> u64 {
         self.used.values().filter(|extent| extent.flush >= flush).map(|extent| extent.bytes).sum()
     }
 
-    /// The offset of the first gap of so many bytes.
+    /// Returns the offset of the first unused range with room for `bytes` bytes, which may be at the end of the file.
     pub fn find_gap(&self, bytes: u64) -> u64 {
         let used = self.used.iter().map(|(offset, extent)| (*offset, extent.bytes));
         let mut taken: Vec<_> = used.chain(self.free.iter().map(|(offset, bytes)| (*offset, *bytes))).collect();
@@ -106,7 +107,7 @@ impl Extents {
         end
     }
 
-    /// `flush` has written an extent with these bytes of the file.
+    /// Registers the extent that `flush` has written to this byte range.
     pub fn add(&mut self, Range { start, end }: Range<u64>, flush: FlushNumber, first_state: StateNumber) {
         let used_end = self.used.range(..end).next_back().map(|(offset, extent)| offset + extent.bytes);
         let free_end = self.free.range(..end).next_back().map(|(offset, bytes)| offset + bytes);
@@ -115,18 +116,19 @@ impl Extents {
         self.changed.insert(start);
     }
 
-    /// The offset of the extent in use that has this byte.
+    /// Returns the offset of the extent in use that contains file offset `byte`.
     pub fn containing(&self, byte: u64) -> Option<u64> {
         let (offset, extent) = self.used.range(..byte).next_back()?;
         (byte <= offset + extent.bytes).then_some(*offset)
     }
 
-    /// The bytes and the live bytes of each extent in use, by its offset.
+    /// Returns the length and the live bytes of each extent in use, by offset.
     pub fn sizes(&self) -> BTreeMap<u64, (u64, u64)> {
         self.used.iter().map(|(offset, extent)| (*offset, (extent.bytes, extent.live))).collect()
     }
 
-    /// redb has got (`sign` 1) or lost (-1) this row.
+    /// Updates the live bytes of the extent that `row` points into. `sign` is 1 if the row was inserted into redb, and
+    /// -1 if it was removed.
     pub fn count(&mut self, key: &[u8], row: &[u8], sign: i64) -> Result<(), EngineError> {
         let Stored::Pointer(pointer) = Stored::parse(row)? else { return Ok(()) };
         let unknown = || EngineError::Disk(format!("the long value at byte {} is not counted", pointer.offset));
@@ -137,8 +139,9 @@ impl Extents {
         Ok(())
     }
 
-    /// Offset and bytes of extents before the flush `before` whose live share is at most `share`, the emptiest first.
-    /// They are about `bytes_max` together.
+    /// Selects extents for garbage collection, and returns their offsets and lengths, emptiest first. Candidates
+    /// predate flush `before` and have a live fraction of at most `share`. Their lengths total about `bytes_max` at
+    /// most.
     pub fn sparse(&self, before: FlushNumber, share: f64, bytes_max: u64) -> Vec<(u64, u64)> {
         let share_of = |extent: &Extent| extent.live as f64 / extent.bytes as f64;
         let is_sparse = |extent: &Extent| extent.live > 0 && share_of(extent) <= share;
@@ -153,8 +156,8 @@ impl Extents {
         sparse.into_iter().map(|(offset, extent)| (*offset, extent.bytes)).take_while(fits).collect()
     }
 
-    /// `flush` has written the live values of this extent again. They count here while their new rows are deferred, so
-    /// no flush collects it again meanwhile, not even after a start.
+    /// Records that `flush` has relocated the live values of this extent. They still count as live here while their new
+    /// pointers are deferred, so this keeps other flushes from collecting the extent again, even after a restart.
     pub fn set_collected(&mut self, offset: u64, flush: FlushNumber) {
         if let Some(extent) = self.used.get_mut(&offset) {
             extent.flush = flush;
@@ -162,7 +165,8 @@ impl Extents {
         }
     }
 
-    /// Frees the empty extents of flushes before `before`, and gives their offsets and first states.
+    /// Frees the extents that predate flush `before` and have no live records. Returns the offset of each, and the
+    /// first tree version that could point into it.
     pub fn free_empty(&mut self, before: FlushNumber) -> Vec<(u64, StateNumber)> {
         let empty: Vec<_> = self.used.extract_if(.., |_, extent| extent.live == 0 && extent.flush < before).collect();
         self.free.extend(empty.iter().map(|(offset, extent)| (*offset, extent.bytes)));
@@ -170,7 +174,7 @@ impl Extents {
         empty.into_iter().map(|(offset, extent)| (offset, extent.first_state)).collect()
     }
 
-    /// Writes the changes since the last call.
+    /// Writes the extents that have changed since the last call to redb.
     pub fn save(&mut self, transaction: &WriteTransaction) -> Result<(), redb::Error> {
         let mut table = transaction.open_table(EXTENTS)?;
         for offset in std::mem::take(&mut self.changed) {
@@ -182,7 +186,7 @@ impl Extents {
         Ok(())
     }
 
-    /// Gives the space of a free extent back to the disk.
+    /// Returns the space of the freed extent at `offset` to the file system.
     pub fn release(&mut self, offset: u64, values: &ValueLog) -> std::io::Result<()> {
         probe!(DiskSpace, "the space of long values returns to the disk");
         let bytes = self.free.remove(&offset).expect("it is free");

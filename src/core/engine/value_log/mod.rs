@@ -1,17 +1,17 @@
-//! The file of long values, in format 12. A B-tree writes a whole page for each row that changes, and a page holds few
-//! long values. So a flush writes them one behind the other into an [extent](crate::engine::value_log::extents) of this
-//! file, and redb keeps their pointers (as in WiscKey).
+//! The value log: a separate file for long values, in the full layout. A B-tree rewrites a whole page for each changed
+//! row, and a page holds few long values. So a flush writes such values sequentially into an
+//! [extent](crate::engine::value_log::extents) of this file, and redb stores only pointers to them, as in WiscKey.
 //!
 //! ```text
 //! record    table, length of the key, length of the value, key, value
 //! ```
 //!
 //! Invariants:
-//! - a value is synced before redb has its pointer (test `a_commit_is_atomic_and_durable`);
-//! - a pointer has the hash of key and value, so damage is noticed when the value is read
-//!   (test `long_values_that_are_damaged_or_missing_are_noticed`);
-//! - a short value stands in redb as it is, as in format 11. It is escaped if it begins with [`TAG`], which no row of
-//!   a store in format 11 does (test `a_commit_is_atomic_and_durable`).
+//! - a value is synced before its pointer is written to redb (test `a_commit_is_atomic_and_durable`);
+//! - a pointer contains the hash of the key and the value, so corruption is detected when the value is read (test
+//!   `long_values_that_are_damaged_or_missing_are_noticed`);
+//! - a short value is stored inline in redb, as in the plain layout. It is escaped if it starts with [`TAG`], which no
+//!   store's row in the plain layout does (test `a_commit_is_atomic_and_durable`).
 
 pub mod extents;
 pub mod pointer;
@@ -33,29 +33,30 @@ use crate::{
     types::brief,
 };
 
-/// The beginning of a pointer, and of an escaped value.
+/// The prefix that marks a redb row as a value pointer or an escaped inline value.
 const TAG: [u8; 2] = [0xff, 0];
-/// Follows the tag of an escaped value. No value lies at offset zero, so no pointer goes on like this.
+/// The byte after [`TAG`] that marks an escaped inline value. No value is stored at offset zero, so an encoded pointer
+/// never starts with this byte.
 const ESCAPED: u8 = 0;
-/// Bytes of a record before its key.
+/// The size of a record's header: table id, key length and value length.
 pub const HEAD_BYTES: usize = 1 + 4 + 4;
 
-/// Bytes of a value that [`ValueLog::prefetch`] holds in memory at once.
+/// The size of the buffer through which [`ValueLog::prefetch`] reads a value.
 const PREFETCH_PIECE_BYTES: usize = 128 << 10;
 
-/// The hash of a row.
+/// Returns the hash of a row and its key.
 pub fn row_hash(key: &[u8], row: &[u8]) -> u64 {
     xxh3_64_with_seed(row, xxh3_64(key))
 }
 
-/// A row as far as it is known without a read from this file.
+/// What is known about a row without reading the value log: either the whole row, or a summary of it.
 pub(crate) enum Glimpse {
     Whole(Bytes),
     Long(Outline),
 }
 
 impl Glimpse {
-    /// The length of the whole row.
+    /// Returns the length of the whole row in bytes.
     pub fn bytes(&self) -> usize {
         match self {
             Glimpse::Whole(row) => row.len(),
@@ -70,29 +71,29 @@ impl From<Bytes> for Glimpse {
     }
 }
 
-/// The facts about a long value that its pointer has.
+/// The prefix, length and hash of a long value, which are available from its pointer without reading the value log.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Outline {
-    /// Its first bytes, and zeros behind its end.
+    /// The first bytes of the value, padded with zeros if it is shorter.
     pub start: [u8; START_BYTES],
-    /// Its length.
+    /// The length of the value in bytes.
     pub bytes: usize,
-    /// See [`row_hash`].
+    /// The hash of the key and the value, see [`row_hash`].
     pub hash: u64,
 }
 
 impl ValuePointer {
-    /// Bytes of its record.
+    /// Returns the size in bytes of the value log record that holds this value, including its header and key.
     pub fn record_bytes(&self, key: &[u8]) -> u64 {
         record_bytes(key, self.bytes as usize)
     }
 
-    /// Whether `value` is the one that was written here.
+    /// Returns whether `key` and `value` match the hash in this pointer.
     pub fn is_of(&self, key: &[u8], value: &[u8]) -> bool {
         row_hash(key, value).to_le_bytes() == self.hash
     }
 
-    /// The offset of its record.
+    /// Returns the file offset at which the value's record starts.
     fn record_offset(&self, key: &[u8]) -> u64 {
         self.offset - record_bytes(key, 0)
     }
@@ -102,7 +103,7 @@ impl ValuePointer {
     }
 }
 
-/// A row as redb has it.
+/// A row as it is stored in redb: an inline value, or a pointer into the value log.
 pub enum Stored<'a> {
     Value(&'a [u8]),
     Pointer(ValuePointer),
@@ -120,7 +121,7 @@ impl Stored<'_> {
     }
 }
 
-/// The row for a value that stays in redb.
+/// Encodes a value for inline storage in redb, escaping it if it could be mistaken for a pointer.
 pub fn escape(value: Bytes) -> Bytes {
     if value.starts_with(&TAG) { [&TAG[..], &[ESCAPED], &value].concat().into() } else { value }
 }
@@ -129,7 +130,8 @@ pub fn record_bytes(key: &[u8], value_bytes: usize) -> u64 {
     (HEAD_BYTES + key.len() + value_bytes) as u64
 }
 
-/// Appends a record to `records`, which will be written at `offset`. Gives the row with its pointer.
+/// Appends a record to the buffer `records`, which will be written at file offset `offset`. Returns the encoded pointer
+/// to store in redb.
 pub fn put_record(records: &mut Vec<u8>, offset: u64, table: Table, key: &[u8], value: &[u8]) -> Bytes {
     records.put_u8(table as u8);
     records.put_u32_le(key.len() as u32);
@@ -142,7 +144,7 @@ pub fn put_record(records: &mut Vec<u8>, offset: u64, table: Table, key: &[u8], 
     Bytes::copy_from_slice(postcard::to_slice(&row, &mut [0; 2 * size_of::<ValuePointer>()]).expect("any pointer fits"))
 }
 
-/// A record that was read. Only a pointer proves that it is sound.
+/// A record read from the value log. It has no checksum of its own, so only the hash in a pointer can verify it.
 pub struct Record<'a> {
     pub table: Table,
     pub key: &'a [u8],
@@ -152,8 +154,8 @@ pub struct Record<'a> {
 }
 
 impl Record<'_> {
-    /// The record at the beginning of `bytes`, which were read at `offset`. If it is not all there, the error has its
-    /// length as far as that is known.
+    /// Parses the record at the start of `bytes`, which were read from `offset`. If the record is incomplete, the error
+    /// is the number of bytes needed, as far as that is known.
     fn first(bytes: &[u8], offset: u64) -> Result<Record<'_>, usize> {
         let (mut head, rest) = bytes.split_at_checked(HEAD_BYTES).ok_or(HEAD_BYTES)?;
         let table = *Table::ALL.get(head.get_u8() as usize).ok_or(usize::MAX)?;
@@ -164,12 +166,12 @@ impl Record<'_> {
     }
 }
 
-/// The file of long values beside the redb file at `path`.
+/// Returns the path of the value log that belongs to the redb file at `path`.
 pub fn path_beside(path: &Path) -> PathBuf {
     path.with_extension("values")
 }
 
-/// The open file.
+/// An open value log file.
 pub struct ValueLog {
     file: Box<dyn File>,
     path: PathBuf,
@@ -181,7 +183,7 @@ impl ValueLog {
         ValueLog { file: Box::new(file), path, health }
     }
 
-    /// Writes records of [`put_record`].
+    /// Writes records encoded by [`put_record`] at `offset`, without a sync.
     pub fn write(&self, offset: u64, records: &[u8]) -> io::Result<()> {
         self.file.write_at(offset, records)
     }
@@ -190,7 +192,7 @@ impl ValueLog {
         self.file.sync()
     }
 
-    /// The value of `key` at `pointer`.
+    /// Reads the value of `key` at `pointer`, and verifies its hash.
     pub fn read(&self, table: Table, key: &[u8], pointer: &ValuePointer) -> Result<Bytes, EngineError> {
         let mut value = vec![0; pointer.bytes as usize];
         let read = match self.file.read_cached_at(pointer.offset, &mut value) {
@@ -201,7 +203,8 @@ impl ValueLog {
             read => read.map(drop),
         };
         let is_readable = match read {
-            // A staged value has no repair: its replica is given up, and that needs more than an error that may pass.
+            // A staged value cannot be repaired, so reporting corruption would discard its replica. A read error that
+            // may be transient is not enough evidence for that.
             Err(error) if table != Table::Data && ReadFault::of(&error) != Some(ReadFault::WrongBytes) => {
                 return Err(self.fail(error));
             }
@@ -213,13 +216,14 @@ impl ValueLog {
         Ok(value.into())
     }
 
-    /// Begins to read so many bytes, without waiting for them.
+    /// Starts reading `bytes` bytes at `offset` into the page cache, without waiting for them.
     pub fn read_ahead(&self, offset: u64, bytes: u64) {
         self.file.read_ahead(offset, bytes);
     }
 
-    /// Brings the values at these pointers into the system's cache, side by side. Many threads do this at once, and no
-    /// limit counts their memory, so the values pass through a short buffer. Their reader will meet any damage.
+    /// Loads the values at `pointers` into the page cache concurrently. Many threads may do this at the same time, and
+    /// no memory budget covers them, so the values pass through a small buffer. Corruption is left for the real read to
+    /// detect.
     pub fn prefetch(&self, pointers: &[ValuePointer]) -> Result<(), EngineError> {
         if pointers.len() > 1 {
             pointers.iter().for_each(|pointer| self.read_ahead(pointer.offset, pointer.bytes.into()));
@@ -235,8 +239,8 @@ impl ValueLog {
         Ok(())
     }
 
-    /// As [`Self::read`], and lists the value as damaged if the bytes before it are. No client needs these, but a
-    /// collection cannot get past them.
+    /// Reads a value like [`Self::read`], and also lists it as corrupt if its record's header or key is. Clients never
+    /// need those bytes, but garbage collection cannot parse past them.
     pub fn read_record(&self, table: Table, key: &[u8], pointer: &ValuePointer) -> Result<Bytes, EngineError> {
         let (offset, mut bytes) = (pointer.record_offset(key), vec![0; pointer.record_bytes(key) as usize]);
         let is_readable = self.is_readable(self.file.read_at(offset, &mut bytes))?;
@@ -253,12 +257,12 @@ impl ValueLog {
         Ok(value)
     }
 
-    /// False if the disk reports these bytes as damaged.
+    /// Reads raw bytes at `offset`. Returns false if the disk reports them as corrupt or unreadable.
     pub fn read_at(&self, offset: u64, out: &mut [u8]) -> Result<bool, EngineError> {
         self.is_readable(self.file.read_at(offset, out))
     }
 
-    /// As [`Self::read_at`]; `None` if it would wait for the disk.
+    /// Reads raw bytes like [`Self::read_at`], but returns `None` instead of blocking if they are not cached.
     pub fn read_cached_at(&self, offset: u64, out: &mut [u8]) -> Result<Option<bool>, EngineError> {
         match self.file.read_cached_at(offset, out) {
             Ok(false) => Ok(None),
@@ -266,6 +270,7 @@ impl ValueLog {
         }
     }
 
+    /// Maps the result of a read to true on success, and to false on a [`ReadFault`]. Any other error is fatal.
     fn is_readable<T>(&self, read: io::Result<T>) -> Result<bool, EngineError> {
         match read {
             Ok(_) => Ok(true),
@@ -274,24 +279,25 @@ impl ValueLog {
         }
     }
 
-    /// Lists the value at `pointer` as damaged, and gives the error for its reader.
+    /// Lists the value at `pointer` as corrupt, and returns the error to report to the reader.
     pub fn damaged(&self, table: Table, key: &[u8], pointer: &ValuePointer) -> EngineError {
         if table != Table::Data {
-            // No other replica has a staged row under this key.
+            // A staged row cannot be repaired, because no other replica stores it under this key.
             return EngineError::Damaged(format!("{}: the staged value of {}", self.path.display(), brief(key)));
         }
         self.health.damage.add(key, pointer);
         EngineError::DamagedValue(Bytes::copy_from_slice(key))
     }
 
-    /// Writes the record at `pointer` again, durably. Its neighbours in a sector are the same before and after, so a
-    /// power cut cannot harm them.
+    /// Durably rewrites the record at `pointer` in place. Neighbouring records in the same sector keep their bytes, so
+    /// a power failure cannot corrupt them.
     pub fn write_again(&self, key: &[u8], value: &[u8], pointer: &ValuePointer) -> Result<(), EngineError> {
         let (offset, mut record) = (pointer.record_offset(key), Vec::new());
         put_record(&mut record, offset, Table::Data, key, value);
         let written = self.file.write_at(offset, &record).and_then(|()| self.file.sync());
-        // A disk that takes the write may still be unable to read it. A bad sector may also fail the write, since the
-        // system reads a page before it changes a part of it. Only this read tells that from a full or failing disk.
+        // Read the record back, whether or not the write succeeded. A disk may accept a write and still be unable to
+        // read it. A bad sector may also fail the write, because the kernel reads a page before it changes part of it.
+        // Only this read distinguishes that case from a full or failing disk.
         match self.file.read_at(offset, &mut record) {
             Err(error) if ReadFault::of(&error) == Some(ReadFault::Unreadable) => {
                 Err(self.fail(ReadFault::Unreadable.error(format!("a value cannot be repaired: {error}"))))
@@ -300,7 +306,8 @@ impl ValueLog {
         }
     }
 
-    /// Whether the file has other bytes at `pointer` than the value of `key`. A read error leaves that open.
+    /// Returns whether the bytes at `pointer` provably differ from the value of `key`. A read error proves nothing, and
+    /// yields false.
     pub fn has_wrong_bytes(&self, key: &[u8], pointer: &ValuePointer) -> bool {
         let mut value = vec![0; pointer.bytes as usize];
         match self.file.read_at(pointer.offset, &mut value) {
@@ -309,7 +316,8 @@ impl ValueLog {
         }
     }
 
-    /// Gives the space of these bytes back to the disk. `end` is that of the last extent that is still needed.
+    /// Returns the range `bytes` to the file system, by truncating the file or punching a hole. `end` is the end of the
+    /// last extent that is still needed.
     pub fn release(&self, bytes: Range<u64>, end: u64) -> io::Result<()> {
         self.health.damage.forget(bytes.clone());
         if end <= bytes.start {
@@ -319,8 +327,8 @@ impl ValueLog {
         }
     }
 
-    /// Gives `take` the records of an extent, up to one with a damaged head or sector. It reads and gives them in
-    /// pieces of `piece_bytes`, or of one record.
+    /// Passes the records of an extent to `take`, stopping at a corrupt record header or a bad sector. Reads in chunks
+    /// of `piece_bytes`, or of one record if that is larger, and calls `take` once per chunk.
     pub fn read_records(
         &self,
         mut extent: Range<u64>,
@@ -349,7 +357,7 @@ impl ValueLog {
         Ok(())
     }
 
-    /// A scan has passed over a removed row.
+    /// Records that a scan has skipped a deleted row.
     pub fn count_passed_removal(&self) {
         self.health.passed_removals.fetch_add(1, Ordering::Relaxed);
     }

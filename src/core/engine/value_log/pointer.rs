@@ -1,11 +1,11 @@
-//! The pointer that the tree keeps in place of a long value.
+//! The pointer that the B-tree stores in place of a long value.
 
 use serde::{Deserialize, Serialize};
 
-/// The first bytes of a value, which its pointer repeats.
+/// The number of leading bytes of a value that are copied into its pointer.
 pub(crate) const START_BYTES: usize = 10;
 
-/// The pointer of a value in the file.
+/// The location of a value in the value log, with its hash and its first bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ValuePointer {
     pub offset: u64,

@@ -1,29 +1,30 @@
-//! The engine's journal. A commit appends a record and needs one sync of a few bytes; redb alone would sync twice and
-//! write whole pages. The file has two segments. While commits fill one, a [flush](crate::engine::tree) writes
-//! the batches of the other to redb. After a crash the batches that redb lacks are read from here.
+//! The WAL file. A commit appends a record and needs a single sync of a few bytes, whereas redb alone would sync twice
+//! and write whole pages. The file has two segments. While commits fill one, a [flush](crate::engine::tree) writes the
+//! batches of the other to redb. After a crash, the batches that are missing from redb are replayed from this file.
 //!
-//! The file has a fixed length and is written once when it is created. So a sync writes no metadata, and an append
-//! needs no free space, unless the file system [copies on write](Disk::disable_copy_on_write).
+//! The file has a fixed length, and is fully written when it is created. A sync therefore writes no metadata, and an
+//! append needs no free space, unless the file system [copies on write](Disk::disable_copy_on_write).
 //!
 //! ```text
-//! head      number of the last batch that is known to be durable, checksum
-//! segment   records one after the other, see `record`; they overwrite those of earlier use
+//! header    number of the last batch that is known to be durable, checksum
+//! segment   consecutive records, see `record`; they overwrite those of the segment's previous use
 //! segment   the same
 //! ```
 //!
 //! Invariants:
-//! - numbers ascend by one; a checkpoint has one too (asserted);
-//! - each checksum is seeded with the one before it, over segments, checkpoints and starts, and redb holds that of its
-//!   last batch. So a record of an earlier use or incarnation is never valid again
-//!   (test `records_of_incarnations_that_begin_alike_do_not_mix`);
-//! - a segment is used again after redb holds its batches durably (asserted in `memtable/mod.rs`);
-//! - a synced record is there when the file is opened again. If it is not, the disk is damaged, and the open fails
+//! - batch numbers are consecutive, and a checkpoint also takes one (asserted);
+//! - each checksum is seeded with the previous one, across segments, checkpoints and restarts, and redb stores the
+//!   checksum of its last batch. So a stale record from an earlier use of a segment, or from an earlier incarnation,
+//!   never becomes valid again (test `records_of_incarnations_that_begin_alike_do_not_mix`);
+//! - a segment is reused only after its batches are durable in redb (asserted in `memtable/mod.rs`);
+//! - a synced record is present when the file is reopened. If it is missing, the file is corrupt and the open fails
 //!   (test `a_journal_that_is_damaged_or_missing_is_refused`).
 //!
 //! Limits:
-//! - the head may not know of the last sync before a power cut. Damage to that record alone looks like an unfinished
-//!   write, and so does an older journal beside the newest redb file;
-//! - an append rewrites the sector in which the last record ends. Disks write a sector of 512 bytes as a whole.
+//! - the header may not reflect the last sync before a power failure. Corruption of only that record looks like a torn
+//!   write, and so does an older WAL file next to the newest redb file;
+//! - an append rewrites the sector in which the previous record ends. This relies on disks writing a 512-byte sector
+//!   atomically.
 
 use std::{io, path::Path, sync::Arc};
 
@@ -42,68 +43,68 @@ use crate::{
     probe::probe,
 };
 
-/// The position of the first segment. The used part of the head lies in one sector, so a power cut leaves the old or
-/// the new head.
+/// The size of the WAL header, which is also the offset of the first segment. The used part of the header fits in one
+/// sector, so a power failure leaves either the old or the new header.
 pub const HEAD_BYTES: usize = 4096;
 
-/// Bytes of memory that a write leaves to a later one at most.
+/// Maximum capacity in bytes of a write buffer that is kept for reuse.
 const SPARE_BYTES_MAX: usize = 1 << 20;
 
-/// A position in the journal: after a batch.
+/// A position in the WAL, immediately after a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mark {
-    /// The number of the batch.
+    /// The sequence number of the batch before this position.
     pub number: BatchNumber,
-    /// Its checksum, the seed of the next one.
+    /// The checksum of that batch, which seeds the checksum of the next one.
     pub sum: u64,
 }
 
 impl Mark {
-    /// The mark of a new file.
+    /// The WAL position of a newly created file.
     pub const FIRST: Mark = Mark { number: BatchNumber(0), sum: 0 };
 }
 
-/// The batches of one segment that redb lacks, as a start finds them.
+/// The batches that recovery found in one WAL segment and that are missing from redb.
 pub struct Found {
-    /// All their changes.
+    /// The merged changes of these batches.
     pub rows: Layer,
-    /// The mark of the last one.
+    /// The WAL position of the segment's last batch.
     pub mark: Mark,
-    /// The records that no sync is known to cover, and their position in the file.
+    /// The file offset and the bytes of the records that are not known to have been synced.
     unsynced: (usize, Vec<u8>),
 }
 
-/// The journal of an engine.
+/// An open WAL file, with its append position and write buffer.
 #[derive(Debug)]
 pub struct Journal {
     file: Arc<dyn File>,
-    /// The segment in use, 0 or 1.
+    /// The index of the active segment, 0 or 1.
     segment: usize,
-    /// The position of the next record in it.
+    /// The offset of the next record within the active segment.
     at: usize,
-    /// Bytes of a segment in the file.
+    /// The size in bytes of a segment in the file.
     segment_bytes: usize,
-    /// Bytes of a segment that may be used.
+    /// The usable size in bytes of a segment, at most `segment_bytes`.
     limit: usize,
     last: Mark,
     is_synced: bool,
-    /// The last records, which the file lacks.
+    /// Encoded records that were appended but not yet written to the file.
     unwritten: Vec<u8>,
-    /// Empty memory for the records after those.
+    /// An empty buffer that replaces `unwritten` when its records are taken for writing.
     spare: Vec<u8>,
 }
 
-/// Records on their way to the file.
+/// Encoded WAL records that are ready to be written to the file.
 pub struct Unwritten {
     file: Arc<dyn File>,
     position: usize,
     records: Vec<u8>,
-    /// The number of the last batch.
+    /// The sequence number of the last batch in the WAL when the records were taken.
     pub last: BatchNumber,
 }
 
 impl Unwritten {
-    /// Writes them. With `must_sync` they are durable afterwards, and so are all earlier ones.
+    /// Writes the records to the file. With `must_sync`, they and all earlier records are durable when this returns.
     pub fn write(&self, must_sync: bool) -> io::Result<()> {
         if !self.records.is_empty() {
             self.file.write_at(self.position as u64, &self.records)?;
@@ -113,13 +114,13 @@ impl Unwritten {
         }
         planted!(PretendSync, return Ok(()));
         self.file.sync()?;
-        // The next sync makes the head durable, which is soon enough.
+        // The header needs no sync of its own: the next sync persists it, which is soon enough.
         self.file.write_at(0, &head(self.last.0))
     }
 }
 
 impl Journal {
-    /// Creates an empty journal at `path`, in place of any other. It is durable when this returns.
+    /// Durably creates an empty WAL file at `path`, replacing any existing one.
     pub fn create<D: Disk>(disk: &D, path: &Path, segment_bytes: usize) -> Result<(), EngineError> {
         let make = || {
             let file = disk.create(path)?;
@@ -132,11 +133,11 @@ impl Journal {
         make().map_err(EngineError::disk)
     }
 
-    /// Whether a batch was ever committed to the journal at `path`.
+    /// Returns whether a batch was ever committed to the WAL at `path`.
     pub fn was_used<D: Disk>(disk: &D, path: &Path) -> Result<bool, EngineError> {
         let file = disk.open(path).map_err(EngineError::disk)?;
         let mut bytes = head(0);
-        // A power cut left a shorter file incomplete.
+        // A file that is shorter than its header was left incomplete by a power failure.
         if file.len().map_err(EngineError::disk)? < bytes.len() as u64 {
             return Ok(false);
         }
@@ -144,8 +145,8 @@ impl Journal {
         Ok(durable(&bytes).is_some_and(|number| number > 0))
     }
 
-    /// Opens the journal at `path` of a redb file with the batches up to `held`. Gives the later ones. A checkpoint
-    /// with them, or [`Self::resume`], must come before anything is appended.
+    /// Opens the WAL at `path`, and returns it with the batches after `held`, the position up to which redb has them.
+    /// The caller must checkpoint those batches or call [`Self::resume`] before it appends anything.
     pub fn open<D: Disk>(disk: &D, path: &Path, held: Mark) -> Result<(Journal, Vec<Found>), EngineError> {
         disk.disable_copy_on_write(path).map_err(EngineError::disk)?;
         match Self::read(disk, path, held)? {
@@ -154,7 +155,8 @@ impl Journal {
         }
     }
 
-    /// As [`Self::open`], up to the first damage. Also says whether it has found all batches that were synced.
+    /// Reads the WAL like [`Self::open`], but stops at the first corrupt record instead of failing. The returned flag
+    /// says whether all synced batches were found.
     pub fn read<D: Disk>(disk: &D, path: &Path, held: Mark) -> Result<(Journal, Vec<Found>, bool), EngineError> {
         let error = |what: &str| EngineError::Disk(format!("{}: {what}", path.display()));
         let file = disk.open(path).map_err(|found| match found.kind() {
@@ -197,10 +199,11 @@ impl Journal {
         Ok((journal, found, is_whole))
     }
 
-    /// Goes on behind the records that were `found`, with `first`, which no earlier start has written. All records are
-    /// durable afterwards.
+    /// Resumes appending after the `found` records by writing `first`, which must differ from what any earlier startup
+    /// wrote. All records are durable when this returns.
     pub fn resume(&mut self, found: &[Found], first: &AllChanges) -> io::Result<()> {
-        // After a failed sync Linux shows bytes that it will never write, unless they are written again.
+        // Rewrite the unsynced records. After a failed sync, Linux still serves them from the page cache, but never
+        // persists them unless they are written again.
         planted!(TrustPageCache, let found = &[]);
         for (position, records) in found.iter().map(|found| &found.unsynced).filter(|(_, records)| !records.is_empty())
         {
@@ -211,32 +214,32 @@ impl Journal {
         self.write(true)
     }
 
-    /// The position in the file of byte `at` of the segment in use.
+    /// Converts the offset `at` in the active segment to a file offset.
     fn position(&self, at: usize) -> usize {
         HEAD_BYTES + self.segment * self.segment_bytes + at
     }
 
-    /// Limits the bytes of records in a segment.
+    /// Limits the usable size of a segment to `bytes`, or to its size in the file if that is smaller.
     pub fn limit_segments(&mut self, bytes: usize) {
         self.limit = bytes.min(self.segment_bytes);
     }
 
-    /// Bytes of records in a segment.
+    /// Returns the usable size of a segment in bytes.
     pub fn limit(&self) -> usize {
         self.limit
     }
 
-    /// How full the segment in use is, from 0 to 1.
+    /// Returns how full the active segment is, from 0 to 1.
     pub fn share_used(&self) -> f64 {
         self.at as f64 / self.limit as f64
     }
 
-    /// Whether the segment in use has space for `bytes` more.
+    /// Returns whether the active segment has room for `bytes` more bytes.
     pub fn has_space(&self, bytes: usize) -> bool {
         self.at + bytes <= self.limit
     }
 
-    /// Adds the changes under the next number, in memory.
+    /// Encodes `changes` as the next record in the write buffer. Nothing is written to the file yet.
     pub fn append(&mut self, changes: &AllChanges, references: &[(usize, Source)]) {
         let (number, before) = (self.last.number.next(), self.unwritten.len());
         let sum = record::encode(self.last.sum, number.0, changes, references, &mut self.unwritten);
@@ -250,14 +253,14 @@ impl Journal {
         !self.unwritten.is_empty()
     }
 
-    /// The records that the file lacks. The caller writes them before any others.
+    /// Takes the buffered records. The caller must write them before any later records.
     pub fn take_unwritten(&mut self) -> Unwritten {
         let records = std::mem::replace(&mut self.unwritten, std::mem::take(&mut self.spare));
         let position = self.position(self.at - records.len());
         Unwritten { file: self.file.clone(), position, records, last: self.last.number }
     }
 
-    /// Keeps the memory of records that are written, since a new vector would be copied each time that it grows.
+    /// Keeps the buffer of written records for reuse, because a new vector would be copied each time it grows.
     pub fn reuse(&mut self, Unwritten { mut records, .. }: Unwritten) {
         if records.capacity() <= SPARE_BYTES_MAX {
             records.clear();
@@ -265,19 +268,19 @@ impl Journal {
         }
     }
 
-    /// Writes all appended records. With `must_sync` they are durable afterwards.
+    /// Writes all buffered records to the file. With `must_sync`, they are durable when this returns.
     pub fn write(&mut self, must_sync: bool) -> io::Result<()> {
         self.take_unwritten().write(must_sync)?;
         self.is_synced |= must_sync;
         Ok(())
     }
 
-    /// The mark of the last batch.
+    /// Returns the WAL position of the last appended batch.
     pub fn mark(&self) -> Mark {
         self.last
     }
 
-    /// Goes on in the other segment, whose batches redb holds. All records of this one are durable afterwards.
+    /// Syncs the active segment, and switches to the other one, whose batches must already be in redb.
     pub fn switch_segment(&mut self) -> io::Result<()> {
         probe!(Engine, !self.is_synced, "a segment ends with batches that are not synced");
         let must_sync = !self.is_synced;
@@ -287,13 +290,14 @@ impl Journal {
         Ok(())
     }
 
-    /// The mark of the checkpoint that is being made.
+    /// Returns the WAL position for a checkpoint, which takes the next batch number.
     pub fn next_mark(&self) -> Mark {
         let number = self.last.number.next();
         Mark { number, sum: sum(self.last.sum, &number.0.to_le_bytes()) }
     }
 
-    /// Begins anew. All batches up to `checkpoint` are durable in redb, and so is the mark.
+    /// Resets the WAL after a checkpoint. All batches up to `checkpoint`, and that position itself, must be durable in
+    /// redb.
     pub fn begin(&mut self, checkpoint: Mark) -> io::Result<()> {
         assert_eq!(checkpoint, self.next_mark(), "nothing came between");
         (self.segment, self.at, self.last) = (0, 0, checkpoint);
@@ -306,7 +310,7 @@ fn lacks_batches(path: &Path) -> EngineError {
     EngineError::wrong_bytes(format!("{}: it lacks batches that were synced", path.display()))
 }
 
-/// The segment that begins with the batch after `last`, and its valid records.
+/// Finds the segment that starts with the batch after `last`, and returns its index and its valid records.
 fn next_records(segments: [&[u8]; 2], last: Mark) -> Option<(usize, Vec<Record<'_>>)> {
     segments
         .into_iter()
@@ -315,6 +319,7 @@ fn next_records(segments: [&[u8]; 2], last: Mark) -> Option<(usize, Vec<Record<'
         .find(|(_, records)| !records.is_empty())
 }
 
+/// Encodes the WAL header, which marks all batches up to `number` as durable.
 fn head(number: u64) -> Vec<u8> {
     let mut head = Vec::new();
     head.put_u64_le(number);
@@ -322,7 +327,7 @@ fn head(number: u64) -> Vec<u8> {
     head
 }
 
-/// The last durable number in the head; `None` if the head is damaged.
+/// Decodes the number of the last durable batch from the WAL header. Returns `None` if the header is corrupt.
 pub fn durable(mut head: &[u8]) -> Option<u64> {
     let (number, found) = (head.get_u64_le(), head.get_u64_le());
     (found == sum(0, &number.to_le_bytes())).then_some(number)

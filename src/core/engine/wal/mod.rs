@@ -1,5 +1,5 @@
-//! The write-ahead log. The [`journal`] is its file, a [`record`] is one batch in it, and [`references`] keep a long
-//! value from standing there twice.
+//! The write-ahead log (WAL). [`journal`] manages its file, a [`record`] encodes one batch, and [`references`] avoid
+//! storing a long value in it twice.
 
 pub mod journal;
 pub mod record;
@@ -8,13 +8,13 @@ pub mod references;
 use self::journal::Journal;
 use super::EngineError;
 
-/// The log of an open engine.
+/// The state of an open engine's WAL.
 pub enum Wal {
-    /// It takes batches.
+    /// The WAL accepts batches.
     Idle(Journal),
-    /// A commit has the journal while it waits for the disk, so nothing is staged meanwhile.
+    /// A commit owns the WAL while it waits for the disk, so no batch can be staged.
     Committing,
-    /// A commit has failed. The file may or may not have its record, so no other may follow.
+    /// A commit has failed. Its record may or may not be in the file, so no further record may be appended.
     Failed,
 }
 
@@ -26,11 +26,11 @@ impl Wal {
         }
     }
 
-    /// Lends the journal until [`Self::end_commit`].
+    /// Hands the WAL file to the caller, who must return it with [`Self::end_commit`].
     pub fn begin_commit(&mut self) -> Result<Journal, EngineError> {
         match std::mem::replace(self, Wal::Committing) {
             Wal::Idle(journal) => Ok(journal),
-            // Commits run one at a time, so one that has not ended has panicked.
+            // Commits run one at a time, so an unfinished commit must have panicked.
             Wal::Committing | Wal::Failed => {
                 *self = Wal::Failed;
                 Err(EngineError::Disk("an earlier commit failed".into()))
@@ -38,7 +38,7 @@ impl Wal {
         }
     }
 
-    /// Takes the journal back; `None` if the commit has failed.
+    /// Takes the WAL file back after a commit. Pass `None` if the commit failed.
     pub fn end_commit(&mut self, journal: Option<Journal>) {
         assert!(matches!(self, Wal::Committing), "a commit ends that has not begun");
         *self = journal.map_or(Wal::Failed, Wal::Idle);

@@ -1,5 +1,5 @@
-//! A record of the [journal](crate::engine::wal::journal): checksum, number, length, changes. Each checksum is seeded
-//! with that of the record before, so that a record is valid at one place only.
+//! The encoding of a [WAL](crate::engine::wal::journal) record: checksum, batch number, length and changes. Each
+//! checksum is seeded with that of the previous record, so a record is valid at only one position in the log.
 
 use std::collections::BTreeMap;
 
@@ -11,51 +11,54 @@ use crate::{
     planted,
 };
 
-/// Bytes of a record before its changes.
+/// The size of a record's header: checksum, batch number and length.
 const PREFIX_BYTES: usize = 8 + 8 + 4;
 
-/// Bytes before a table's rows: which table, and how many rows.
+/// The size of the header before each table's rows: table id and row count.
 const TABLE_BYTES: usize = 1 + 4;
 
-/// Bytes of a row's lengths: of its key, of its value.
+/// The size of the header before each row: key length and value length.
 const ROW_BYTES: usize = 4 + 4;
 
-/// Takes the place of a value's length where a row is removed.
+/// The value length that marks a deletion.
 const REMOVED: u32 = u32::MAX;
 
-/// Set in the length of a key that is new, in format 12.
+/// Flag in the encoded key length: the row did not exist before. Only written by an engine with a value log.
 const NEW: u32 = 1 << 31;
-/// Set in the length of a key whose row ends in a [reference](crate::engine::wal::references), in format 12. The first
-/// bytes of the row, the key of the entry and the place in it follow the key.
+/// Flag in the encoded key length: the rest of the row is a [reference](crate::engine::wal::references) into a raft
+/// entry. The key is then followed by the first bytes of the row, the key of the entry, and the position in the entry.
+/// Only written by an engine with a value log.
 const REFERS: u32 = 1 << 30;
-/// The first bytes of a row, which are never referenced: they have its head.
+/// The number of leading bytes of a row that are always stored inline and never referenced, because they contain the
+/// row's header.
 pub const OWN_BYTES: usize = 32;
 
-/// The beginning of the key in the first batch of a start.
+/// The key prefix of the marker batch that each startup writes, see [`first_batch`].
 const START: &[u8] = b"start ";
 
-/// All changes of a batch.
+/// All changes of a batch, grouped by table.
 pub type AllChanges = BTreeMap<Table, Changes>;
 
 /// The key of a row in [`Table::Log`].
 pub type LogKey = [u8; 16];
 
-/// A place in an entry.
+/// A byte position in a raft entry, measured from the end of the entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Source {
     pub entry: LogKey,
-    /// Bytes of the entry behind the place.
+    /// The number of bytes of the entry after this position.
     pub behind: u32,
 }
 
 impl Source {
-    /// The `bytes` before this place, in its entry.
+    /// Returns the `bytes` bytes of `entry` that end at this position, or `None` if they are out of range.
     pub fn referenced<'a>(&self, entry: &'a [u8], bytes: usize) -> Option<&'a [u8]> {
         let end = entry.len().checked_sub(self.behind as usize)?;
         Some(&entry[end.checked_sub(bytes)?..end])
     }
 
-    /// The entry as of a batch with these changes. `earlier` finds it in the batches of the segment before that one.
+    /// Returns the raft entry that this position refers to. Looks in the batch's own `changes` first, and then calls
+    /// `earlier` to search the preceding batches of the segment.
     pub fn entry<'a>(
         &self,
         changes: &'a AllChanges,
@@ -65,31 +68,31 @@ impl Source {
     }
 }
 
-/// A record that was read.
+/// A WAL record with a valid checksum, whose changes are not yet decoded.
 pub struct Record<'a> {
     pub number: u64,
     pub sum: u64,
     changes: &'a [u8],
 }
 
-/// The checksum; never zero, because unwritten bytes are zero.
+/// Returns the checksum of `bytes`. It is never zero, so that zeroed space cannot pass as a valid record.
 pub fn sum(seed: u64, bytes: &[u8]) -> u64 {
     xxh3_64_with_seed(bytes, seed).max(1)
 }
 
-/// Bytes of a change without a reference.
+/// Returns the encoded size in bytes of one change, assuming that its value is stored inline.
 pub fn row_bytes(key: &Key, value: &Option<Bytes>) -> usize {
     ROW_BYTES + key.len() + value.as_ref().map_or(0, Bytes::len)
 }
 
-/// Bytes of a record with these changes, and without references.
+/// Returns the encoded size in bytes of a record with these changes, assuming that all values are stored inline.
 pub fn length(changes: &AllChanges) -> usize {
     let row = |(key, value)| row_bytes(key, value);
     let tables = changes.values().map(|rows| TABLE_BYTES + rows.iter().map(row).sum::<usize>());
     PREFIX_BYTES + tables.sum::<usize>()
 }
 
-/// Appends a record to `record`, and gives its checksum.
+/// Encodes a batch, appends it to the buffer `record`, and returns its checksum.
 pub fn encode(
     seed: u64,
     number: u64,
@@ -129,7 +132,8 @@ pub fn encode(
     sum
 }
 
-/// The valid records of a segment with this seed.
+/// Parses the records at the start of a segment, up to the first invalid checksum. `seed` is the checksum of the
+/// preceding record.
 pub fn found(mut bytes: &[u8], mut seed: u64) -> Vec<Record<'_>> {
     let mut records = Vec::new();
     while bytes.len() >= PREFIX_BYTES {
@@ -145,12 +149,13 @@ pub fn found(mut bytes: &[u8], mut seed: u64) -> Vec<Record<'_>> {
 }
 
 impl Record<'_> {
-    /// Its bytes in the journal.
+    /// Returns the size of this record in the WAL, in bytes.
     pub fn bytes(&self) -> usize {
         PREFIX_BYTES + self.changes.len()
     }
 
-    /// The changes; `None` if they cannot be decoded. `earlier` has those of the segment before this record.
+    /// Decodes the changes, or returns `None` if they are malformed. `earlier` holds the segment's preceding changes,
+    /// which are needed to resolve references.
     pub fn decode(&self, earlier: &AllChanges) -> Option<AllChanges> {
         let mut bytes = self.changes;
         let mut changes = AllChanges::new();
@@ -185,13 +190,14 @@ fn take<'a>(bytes: &mut &'a [u8], length: u32) -> Option<&'a [u8]> {
     Some(taken)
 }
 
-/// A batch that differs for each start and changes nothing: it removes a row that never exists.
+/// Returns the marker batch for startup number `start`. It is unique to that startup and has no effect, because it
+/// deletes a row that never exists.
 pub fn first_batch(start: u64) -> AllChanges {
     let key = Key::new(&[START, &start.to_be_bytes()].concat());
     AllChanges::from([(Table::Meta, Changes::from_iter([(key, None)]))])
 }
 
-/// Whether a start has written this batch.
+/// Returns whether `changes` is a startup marker built by [`first_batch`].
 pub fn is_first_batch(changes: &AllChanges) -> bool {
     changes.get(&Table::Meta).is_some_and(|rows| rows.iter().any(|(key, _)| key.starts_with(START)))
 }

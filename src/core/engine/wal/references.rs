@@ -1,11 +1,10 @@
-//! A long value comes in an entry of the log, and then stands in a row of its own. In format 12 the journal has it
-//! once: the row refers to the entry.
+//! Avoids writing a long value to the WAL twice, first in its raft entry and then in the row that applying the entry
+//! produces. In an engine with a value log, the WAL stores the row as a reference into the entry.
 //!
 //! Invariants:
-//! - a reference names an entry of the same segment, which a start reads before it
-//!   (test `a_commit_is_atomic_and_durable`);
-//! - the bytes that it names were compared with the row, so a wrong hint costs space and nothing else
-//!   (by construction).
+//! - a reference points to an entry in the same segment, which recovery reads before the reference (test
+//!   `a_commit_is_atomic_and_durable`);
+//! - the referenced bytes were compared with the row, so a wrong hint only costs space (by construction).
 
 use bytes::Bytes;
 
@@ -17,17 +16,19 @@ use crate::{
     probe::probe,
 };
 
-/// A row with fewer bytes is not worth a reference.
+/// Minimum size in bytes of a row that is worth storing as a reference.
 pub const ROW_BYTES_MIN: usize = 4 * OWN_BYTES;
-/// Bytes that may lie between the end of a value and its hint.
+/// Maximum distance in bytes between the end of a value and its hinted position in the raft entry.
 const TRAILER_BYTES_MAX: usize = 256;
-/// The end of a value is recognised by so many bytes.
+/// The number of trailing bytes of a value that are searched for in order to locate it in the raft entry.
 const END_BYTES: usize = 8;
 
-/// Rows by their places among the changes of [`Table::Data`], each with the place in an entry at which it ends.
+/// Rows whose values also occur in raft entries. Each element is the row's index among the changes to [`Table::Data`],
+/// and the position in the entry at which the value ends.
 pub type References = Vec<(usize, Source)>;
 
-/// Turns hints, which name the end of the command that wrote a row, into references. Their places ascend.
+/// Resolves hints into exact references, sorted by row index. A hint points to the end of the command that wrote a row,
+/// and is dropped if the value is not found there.
 pub fn find<'a>(
     mut hints: References,
     changes: &'a AllChanges,
@@ -48,7 +49,7 @@ pub fn find<'a>(
     hints
 }
 
-/// The place at which `tail` ends, shortly before the end of its command.
+/// Returns the position in `entry` at which `tail` ends, searching a short distance back from the end of `command`.
 fn place_of(tail: &[u8], entry: &[u8], command: Source) -> Option<Source> {
     let (before, end) = (&entry[..entry.len().checked_sub(command.behind as usize)?], tail.last_chunk::<END_BYTES>()?);
     let more = before.windows(END_BYTES).rev().take(TRAILER_BYTES_MAX + 1).position(|bytes| bytes == end)?;
