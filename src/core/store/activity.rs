@@ -1,6 +1,7 @@
 //! Reports to Prophet which shards are idle and which keys are busy, so that it can order merges and splits.
 //!
-//! Invariant: a request costs two counters. Only few are sampled, however many there are (by construction).
+//! Invariant: a request only updates counters, and the number of sampled requests is bounded regardless of the load (by
+//! construction).
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -17,24 +18,26 @@ use crate::{
     wire::{Activity, Frozen, Op, RangeOp, TxnOp},
 };
 
-/// Longer keys are not sampled.
+/// Keys longer than this many bytes are not sampled.
 const KEY_BYTES_MAX: usize = 4 << 10;
-/// Samples are reported from this part of `split-load` on: the requests of a shard may be spread over its replicas.
+/// Samples are reported once the request rate reaches `split-load` divided by this value. The threshold is lower than
+/// `split-load` because a shard's requests may be spread over its replicas.
 const REPORTED_PART: u64 = 16;
 
-/// The use of a store since its last report.
+/// Measures the load on a store since its last report to Prophet: counts requests, samples keys and finds idle shards.
 pub struct Meter {
     since: Option<Instant>,
     requests: u64,
     samples: Vec<(ShardId, Bytes)>,
-    /// One request in so many is sampled, on average.
+    /// On average, one in this many requests is sampled.
     stride: u64,
-    /// The number of the next one.
+    /// The request count at which the next sample is taken.
     next_sample: u64,
     rng: Rng,
-    /// The sums of each small replica, and since when it has them. A merge is no change, and leaves no sums.
+    /// The last seen stats of each replica that is small enough to merge, and the time when they last changed. A merge
+    /// does not count as a change: it resets the stats to `None` and keeps the time.
     unchanged: BTreeMap<ShardId, (Option<Sums>, Instant)>,
-    /// The next report of idle shards begins after this one.
+    /// The last shard in the previous report of idle shards. The next report resumes after it.
     last_idle: ShardId,
 }
 
@@ -54,7 +57,7 @@ impl Default for Meter {
 }
 
 impl Meter {
-    /// Counts a request that this store serves.
+    /// Counts a request that this store serves, and occasionally samples its key.
     #[inline]
     pub fn count(&mut self, shard: ShardId, op: &Op) {
         let is_of_a_key = match op {
@@ -81,26 +84,26 @@ impl Meter {
         {
             self.samples.push((shard, Bytes::copy_from_slice(key)));
         }
-        // A fixed stride would see only one of two keys that take turns.
+        // Randomise the stride: a fixed one could sample only one of two alternating keys.
         self.next_sample = self.requests + self.rng.between(1, 2 * self.stride - 1);
     }
 
-    /// The shard counts as changed just now.
+    /// Resets the idle time of `shard`, as if it had just changed.
     pub fn forget(&mut self, shard: ShardId) {
         self.unchanged.remove(&shard);
     }
 
-    /// The shard has absorbed another one, and stays as idle as it was.
+    /// Preserves the idle time of `shard` across a merge, although the merge changes its stats.
     pub fn keep_idle(&mut self, shard: ShardId) {
         self.unchanged.get_mut(&shard).into_iter().for_each(|(sums, _)| *sums = None);
     }
 
-    /// Whether `shard` had no other sums at the last report.
+    /// Returns whether `sums` equals the stats that `shard` had at the last report, or the shard is not tracked.
     pub fn is_unchanged(&self, shard: ShardId, sums: Sums) -> bool {
         self.unchanged.get(&shard).is_none_or(|(before, _)| *before == Some(sums))
     }
 
-    /// Reports to Prophet, at most once in `interval`.
+    /// Sends the key samples and the idle shards to Prophet, at most once per `interval`.
     pub fn report(&mut self, interval: Duration, cx: &mut Context) {
         let window = cx.now.since(*self.since.get_or_insert(cx.now));
         if window < interval {
@@ -119,7 +122,8 @@ impl Meter {
         }
     }
 
-    /// Followers count too, so that a new leader need not begin anew.
+    /// Returns the locally led shards that are idle and small enough to merge, with their epoch versions. Followers
+    /// track idle time too, so that a new leader need not start from zero.
     fn idle_shards(&mut self, cx: &Context) -> Vec<(ShardId, u64)> {
         let (merge_after, mut idle) = (cx.config.settings.merge_after, Vec::new());
         for (shard, group) in cx.replicas.groups() {
@@ -146,8 +150,10 @@ impl Meter {
     }
 }
 
-/// The first key of `op` that a client has named. A transaction may be routed by its primary lock, whose name is new
-/// each time: Prophet would take one hot key for many keys, and split the shard between that key and its primary locks.
+/// Returns the smallest key of `op` that the client specified, ignoring a transaction's primary lock.
+///
+/// Each transaction has a new primary lock key. If that were sampled, Prophet would mistake one hot key for many keys,
+/// and split the shard between the hot key and its primary locks.
 fn client_key(op: &Op) -> Option<&[u8]> {
     let Op::Txn(txn) = op else { return Some(op.key()) };
     let primary = if let TxnOp::Lock(take) = &**txn { Some(&take.owner.primary) } else { None };
@@ -171,7 +177,7 @@ mod tests {
     #[test]
     fn a_transaction_is_sampled_under_its_first_key_and_never_under_its_primary_lock() {
         let id = TxnId { number: 1, store: StoreId(1), incarnation: Incarnation(1) };
-        // The primary lock of a long key has only the beginning of that key, and so comes before it.
+        // The primary lock of a long key contains only a prefix of that key, and so sorts before it.
         let owner = LockOwner { id, primary: "cou!txn.1.1.1".into() };
         let lock = |keys: &[Bytes]| {
             let keys = keys.iter().map(|key| (key.clone(), KeyUse::UPDATE)).collect();

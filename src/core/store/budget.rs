@@ -1,4 +1,5 @@
-//! A limit on background work in one turn, so that a large replica does not hold up the store.
+//! Limits the background work of one turn, so that a large replica does not stall the store. The work that fits into
+//! one turn's budget is called a *slice*.
 
 use crate::{
     engine::{Batch, EngineError, Table},
@@ -6,28 +7,28 @@ use crate::{
     threshold::{Threshold, threshold},
 };
 
-/// Rows that one turn touches.
+/// The maximum number of rows that a background task processes in one turn.
 pub(super) const SLICE_ROWS: Threshold<usize> = threshold!("slice-rows", 2048);
 
-/// The rest of a turn's budget.
+/// The bytes and rows that a background task may still process in this turn.
 pub struct Budget {
     bytes: u64,
     rows: usize,
 }
 
 impl Budget {
-    /// A budget of `bytes`, and of a fixed number of rows.
+    /// Creates a budget of `bytes` bytes and [`SLICE_ROWS`] rows.
     pub fn of_bytes(bytes: u64) -> Budget {
         Budget { bytes, rows: SLICE_ROWS.get() }
     }
 
-    /// Counts a row of `bytes`. The last row may exceed the budget.
+    /// Charges one row of `bytes` bytes. The last row may exceed the budget.
     pub fn take(&mut self, bytes: usize) {
         self.bytes = self.bytes.saturating_sub(bytes as u64);
         self.rows = self.rows.saturating_sub(1);
     }
 
-    /// Counts so many rows that were only looked at.
+    /// Charges `rows` rows and no bytes, for rows that were only examined.
     pub fn take_rows(&mut self, rows: usize) {
         self.rows = self.rows.saturating_sub(rows);
     }
@@ -36,16 +37,16 @@ impl Budget {
         self.rows
     }
 
-    /// Whether the rest must wait for another turn.
+    /// Returns whether the budget is exhausted, so that the remaining work must wait for another turn.
     pub fn is_over(&self) -> bool {
         self.bytes == 0 || self.rows == 0
     }
 }
 
-/// Rows, and the key of the next one.
+/// The rows read within a budget, and the key at which to resume if more remain.
 type Slice<T> = (Vec<(Vec<u8>, T)>, Option<Vec<u8>>);
 
-/// The first rows of a scan, as many as the budget allows.
+/// Reads rows from `scan` until the budget is exhausted.
 pub(super) fn slice<T>(
     scan: impl Iterator<Item = Result<(Vec<u8>, T), EngineError>>,
     bytes_of: fn(&T) -> usize,
@@ -63,7 +64,8 @@ pub(super) fn slice<T>(
     Ok((rows, None))
 }
 
-/// Removes rows from `start` on, as many as the budget allows. Gives the key of the next one.
+/// Deletes the rows from `start` to `end` until the budget is exhausted. Returns the key at which to resume, or `None`
+/// if the range is now empty.
 pub(super) fn clear(
     table: Table,
     start: &[u8],
@@ -73,7 +75,7 @@ pub(super) fn clear(
 ) -> Result<Option<Vec<u8>>, EngineError> {
     planted!(SweepNeedsValue, batch.scan_glimpses(table, start, end)?.try_for_each(|row| row.map(drop))?);
     let lengths = batch.scan_glimpses(table, start, end)?.map(|row| match row {
-        // The glimpse of a locked row reads its value.
+        // Even this scan reads the value of a locked row, which may be corrupt. Delete the row anyway.
         Err(EngineError::DamagedValue(key)) => Ok((key.into(), 0)),
         row => row.map(|(key, glimpse)| (key, glimpse.bytes())),
     });

@@ -1,11 +1,12 @@
-//! A map for what each replica has. A write looks its shard up dozens of times, and a search through a B-tree would
-//! wait for the memory at each level. Here the ids lie side by side.
+//! A map from shard id to per-replica state, stored as sorted vectors. A write looks up its shard dozens of times, and
+//! a B-tree lookup would take a cache miss at each level. Here the ids are contiguous in memory.
 //!
-//! An insertion moves the later entries, so values are small or boxed. New shards have the highest ids.
+//! An insertion shifts the later entries, so values should be small or boxed. New shards have the highest ids, and are
+//! usually appended.
 
 use crate::types::ShardId;
 
-/// Values by shard, ascending.
+/// A map keyed by shard id, which iterates in ascending order.
 pub struct ByShard<T> {
     ids: Vec<ShardId>,
     values: Vec<T>,
@@ -32,7 +33,7 @@ impl<T> ByShard<T> {
         self.ids.binary_search(&shard).ok().map(|at| &mut self.values[at])
     }
 
-    /// Gives the value that it replaces.
+    /// Inserts `value`, and returns the shard's previous value if there was one.
     pub fn insert(&mut self, shard: ShardId, value: T) -> Option<T> {
         match self.ids.binary_search(&shard) {
             Ok(at) => return Some(std::mem::replace(&mut self.values[at], value)),

@@ -1,4 +1,5 @@
-//! Carries the questions by which groups confirm their reads: in each turn, one message to a store for all shards.
+//! Carries the messages with which raft groups confirm leadership for linearizable reads. Each turn batches the
+//! confirmations of all shards into one message per destination store.
 
 use std::collections::BTreeMap;
 
@@ -9,10 +10,10 @@ use crate::{
     wire::{ConfirmStep, Confirmation},
 };
 
-/// Confirmations in one message, which fits into the shortest frame.
+/// The maximum number of confirmations per message, chosen so that a message fits the smallest frame size.
 const MESSAGE_MAX: Threshold<usize> = threshold!("confirmations", 512);
 
-/// The confirmations of a turn.
+/// The read confirmations that the next turn processes or sends.
 #[derive(Default)]
 pub(super) struct Confirmations {
     incoming: Vec<(StoreId, Confirmation)>,
@@ -26,7 +27,8 @@ impl Confirmations {
 }
 
 impl Store {
-    /// Keeps the questions and answers of `store` for the next turn, which looks for expired keys before.
+    /// Queues the read confirmations from `store` for the next turn, which must check for expired keys before it
+    /// processes them.
     pub(super) fn take_confirmations(&mut self, store: StoreId, confirmations: Vec<Confirmation>) {
         self.hear_store(store);
         self.dirty
@@ -34,7 +36,8 @@ impl Store {
         self.confirmations.incoming.extend(confirmations.into_iter().map(|confirmation| (store, confirmation)));
     }
 
-    /// Answers the questions, and gives the answers to their groups. Only active replicas get any.
+    /// Responds to the queued confirmation requests, and passes the queued responses to their raft groups.
+    /// Confirmations for inactive replicas are dropped.
     pub(super) fn confirm(&mut self) {
         for (store, confirmation) in std::mem::take(&mut self.confirmations.incoming) {
             let shard = confirmation.shard;
@@ -54,7 +57,8 @@ impl Store {
         }
     }
 
-    /// They follow the appends of the turn, so that a follower has the entries up to a read index.
+    /// Sends the queued confirmations. Call this after the turn's appends, so that a follower has the entries up to a
+    /// read index by the time it receives that index.
     pub(super) fn send_confirmations(&mut self) {
         for (to, mut confirmations) in std::mem::take(&mut self.confirmations.outgoing) {
             while !confirmations.is_empty() {

@@ -1,4 +1,4 @@
-//! Catches the panics of a group, so that they concern its replica alone.
+//! Catches panics in a raft group, so that they affect only that replica and not the whole node.
 
 use std::{
     any::Any,
@@ -7,7 +7,7 @@ use std::{
 
 use crate::engine::EngineError;
 
-/// Runs `work` on a group, and catches a panic. The group must not be used after one.
+/// Runs `work`, and returns the message of a panic as an error. A raft group that panicked must not be used again.
 pub(super) fn contained<T>(work: impl FnOnce() -> T) -> Result<T, String> {
     catch_unwind(AssertUnwindSafe(work)).map_err(|panic| format!("panic: {}", message(&*panic)))
 }
@@ -17,8 +17,9 @@ fn message(panic: &(dyn Any + Send)) -> &str {
     text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("a panic without a message")
 }
 
-/// As [`contained`], for work that reads rows. A damaged row concerns this shard alone; an error of the disk ends the
-/// node.
+/// Runs `work` like [`contained`], for work that reads rows. The inner error reports a panic or a corrupt row, which
+/// affects only one shard. The outer error reports any other engine error, such as a disk failure, which makes the node
+/// exit.
 pub(super) fn contained_rows<T>(
     work: impl FnOnce() -> Result<T, EngineError>,
 ) -> Result<Result<T, String>, EngineError> {

@@ -1,4 +1,4 @@
-//! Paces the copying of rows in the background: incoming snapshots, and the removal of garbage.
+//! Paces background row I/O, here called *copying*: writing incoming snapshots, and deleting garbage.
 
 use std::time::Duration;
 
@@ -8,10 +8,10 @@ use crate::{
     types::Instant,
 };
 
-/// A store counts as used by clients for this time after a request, or after a write that it has applied.
+/// How long a store counts as serving clients after it last received a request or applied a write.
 const IN_USE_FOR: Duration = Duration::from_secs(1);
 
-/// The state by which the driver lets copying yield to clients.
+/// The state that lets the driver pause background copying in favour of client requests.
 #[derive(Default)]
 pub struct Copying {
     is_paused: bool,
@@ -23,19 +23,19 @@ impl Copying {
         self.is_paused
     }
 
-    /// A request has arrived, or a write was applied.
+    /// Records client activity: a request arrived, or a write was applied.
     #[inline]
     pub fn note_client(&mut self, now: Instant) {
         self.last_used = now;
     }
 }
 
-/// The commit that a slice of copying needs.
+/// Whether the store must wait for the sync of a batch that contains background copying.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Commit {
-    /// The store may go on during the sync: acknowledgements wait, and after a crash the work is done again.
+    /// The store keeps working during the sync. Only acknowledgements wait, and after a crash the work is redone.
     Deferred,
-    /// The store waits for the sync, because an installation begins.
+    /// The store blocks until the batch is synced, because a snapshot installation begins in it.
     Awaited,
 }
 
@@ -48,20 +48,21 @@ impl Store {
             || !self.replicas.in_state(State::Installing).is_empty() && is_free(Slice::Installations)
     }
 
-    /// Pauses or resumes the work on incoming snapshots and on garbage. Says whether such work waits.
+    /// Pauses or resumes background work on incoming snapshots and garbage. Returns whether any such work is now held
+    /// back.
     pub fn pause_copying(&mut self, is_paused: bool) -> bool {
         self.copying.is_paused = is_paused;
         self.go_on_sweeping();
         is_paused && (self.has_rows_to_copy() || self.is_sweep_due)
     }
 
-    /// Whether the next turn does a slice of that work, and clients use this store.
+    /// Returns whether the next turn will do background copying while clients are using this store.
     pub fn copies_beside_clients(&self) -> bool {
         let has_work = || self.has_rows_to_copy() || self.tokens.pending(Proposer::Sweep).next().is_some();
         !self.copying.is_paused && self.now.since(self.copying.last_used) < IN_USE_FOR && has_work()
     }
 
-    /// Runs `work`, unless copying is paused.
+    /// Runs the background task `work` unless copying is paused, and defers the batch's sync if `work` allows that.
     pub(super) fn copy(
         &mut self,
         batch: &mut Batch,
@@ -70,7 +71,7 @@ impl Store {
         if self.copying.is_paused {
             return Ok(());
         }
-        // A sync that earlier changes in this batch wait for is never deferred.
+        // Never defer a sync that earlier changes in this batch must wait for.
         let was_awaited = batch.must_wait();
         if work(self, batch)? == Commit::Deferred && batch.must_wait() && !was_awaited {
             batch.defer_sync();

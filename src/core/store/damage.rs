@@ -1,5 +1,6 @@
-//! The damaged values of a store. Its node fetches them from other replicas, and tells the store their fates. Until a
-//! value is repaired, the requests that need it are refused, and a replica that needs it for an entry stalls.
+//! Tracks the corrupt values of a store. The node fetches intact copies from other replicas, and reports the repair
+//! status of each value to the store. Until a value is repaired, requests that need it are rejected, and a replica that
+//! needs it to apply an entry stalls.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,10 +19,11 @@ use crate::{
     wire::{DiskReply, DiskReport, Fate, Op, Refusal, RefusalCause, ReplicaHashes, TxnOp},
 };
 
-/// Stalled replicas in a report.
+/// The maximum number of stalled replicas listed in a disk report.
 const STALLS_MAX: usize = 64;
 
-/// Names the shard in the error of a damaged page, for [`Store::avoid_damaged_pages`] after the next start.
+/// Tags a corrupt page error with `shard`, so that [`Store::avoid_damaged_pages`] can avoid the page after the next
+/// restart. Other errors are returned unchanged.
 #[cold]
 pub(super) fn blame(error: EngineError, shard: ShardId) -> EngineError {
     match error {
@@ -33,32 +35,33 @@ pub(super) fn blame(error: EngineError, shard: ShardId) -> EngineError {
     }
 }
 
-/// The known damage.
+/// The known corrupt values of a store, and the replicas that they have stalled.
 #[derive(Default)]
 pub(super) struct Damage {
     values: BTreeMap<Bytes, Damaged>,
-    /// The shards whose replica may be stalled.
+    /// Shards whose replica may be unable to apply its next entry because of a corrupt value.
     pub stalled: BTreeSet<ShardId>,
 }
 
 impl Damage {
-    /// Whether no replica can read the value of `key`.
+    /// Returns whether the value of `key` is corrupt on all replicas.
     pub fn is_lost(&self, key: &[u8]) -> bool {
         self.values.get(key).is_some_and(|damaged| damaged.fate >= Fate::Lost)
     }
 
-    /// The values in `range` that this store cannot read.
+    /// Returns the keys in `range` whose values are corrupt on this store, each with its repair status.
     pub fn values_in(&self, range: &KeyRange) -> impl Iterator<Item = (&Bytes, Fate)> {
         let from = self.values.range::<[u8], _>((Bound::Included(&range.start[..]), Bound::Unbounded));
         from.take_while(|(key, _)| range.contains(key)).map(|(key, damaged)| (key, damaged.fate))
     }
 
-    /// The values in `range` that no replica can read.
+    /// Returns the keys in `range` whose values are corrupt on all replicas.
     fn lost_in(&self, range: &KeyRange) -> impl Iterator<Item = (&Bytes, Fate)> {
         self.values_in(range).filter(|(_, fate)| *fate >= Fate::Lost)
     }
 
-    /// A write of `key` is done. The node finds out later that the damaged value is gone.
+    /// Records that a write has replaced the value of `key`, which is thus no longer corrupt. The node would only
+    /// notice that later.
     #[inline]
     pub fn note_replaced(&mut self, key: &[u8]) {
         if !self.values.is_empty() {
@@ -66,7 +69,7 @@ impl Damage {
         }
     }
 
-    /// The answer to a request that needs the value of `key`.
+    /// Returns the error for a request that needs the corrupt value of `key`.
     pub fn refusal(&self, key: &[u8]) -> Refusal {
         let name = brief(key);
         match self.values.get(key).filter(|damaged| damaged.fate >= Fate::Lost) {
@@ -84,20 +87,21 @@ impl Damage {
         }
     }
 
-    /// Refuses a write whose entry would stall this replica.
+    /// Rejects a write that needs a corrupt value, because applying it would stall this replica.
     #[inline]
     pub fn check(&self, op: &Op) -> Result<(), Refusal> {
         if self.values.is_empty() || op.is_read() {
             return Ok(());
         }
-        // The entry of a discarded value stalls on purpose, since that removes its row.
+        // Allow a plain write to a discarded value. Its entry stalls on purpose, because the stall removes the row.
         let needs = |key: &[u8], is_plain: bool| {
             let damaged = self.values.get(key);
             damaged.is_some_and(|damaged| !(is_plain && (damaged.can_overwrite || damaged.fate == Fate::Discarded)))
         };
         let needed = match op {
             Op::Write(write) => needs(&write.key, !needs_old_value(write)).then_some(&write.key[..]),
-            // The other steps end a transaction, and must not be refused.
+            // Check only the steps that lock or execute. The other steps finish a transaction, and must not be
+            // rejected.
             Op::Txn(txn) if txn.program().is_some() || matches!(**txn, TxnOp::Lock(_)) => {
                 txn.keys().map(|key| &key[..]).find(|key| needs(key, false))
             }
@@ -108,8 +112,8 @@ impl Damage {
 }
 
 impl Store {
-    /// Makes witnesses of the replicas of `shards`, which have met a damaged page in earlier runs, and of so many
-    /// `neighbours` on each side of them.
+    /// Turns the replicas of `shards`, which hit a corrupt page in earlier runs, into witnesses, so that they do not
+    /// read the page again. The nearest `neighbours` replicas on each side, in key order, become witnesses too.
     pub fn avoid_damaged_pages(&mut self, shards: impl IntoIterator<Item = ShardId>, neighbours: usize) {
         let mut by_key: Vec<_> = self.replicas.groups().filter_map(|(id, _)| self.replicas.descriptor(id)).collect();
         by_key.sort_by_key(|shard| &shard.range.start);
@@ -126,13 +130,14 @@ impl Store {
         }
     }
 
-    /// The node has found, repaired or sought damaged values. These are all that are left.
+    /// Replaces the set of known corrupt values with the node's latest report, and retries the stalled replicas.
     pub(super) fn learn_damage(&mut self, values: BTreeMap<Bytes, Damaged>) {
         self.damage.values = values;
         self.resume_stalled(false);
     }
 
-    /// Lets the stalled replicas try again. With `may_ask` those that need a snapshot ask for one.
+    /// Retries each stalled replica according to the repair status of the value that blocks it. If `may_ask` is set,
+    /// replicas that need a snapshot request one.
     pub(super) fn resume_stalled(&mut self, may_ask: bool) {
         for shard in std::mem::take(&mut self.damage.stalled) {
             let Some(key) = self.replicas.active(shard).and_then(Group::stalled_at) else { continue };
@@ -149,7 +154,8 @@ impl Store {
                 }
                 Some(Fate::Superseded) if may_ask => group.catch_up_by_snapshot(),
                 Some(Fate::Discarded) => group.discard(),
-                // A store that seemed to be ahead was not. Until this replica appends again, no leader can commit.
+                // The store that seemed to have a newer row did not. Stop waiting for a snapshot, because no leader can
+                // commit until this replica appends again.
                 Some(Fate::Lost) => group.forgo_snapshot(),
                 Some(Fate::Sought | Fate::Superseded) => {}
             });
@@ -157,7 +163,8 @@ impl Store {
         }
     }
 
-    /// Answers with the hashes of all replicas, or with the store's part of the report on its disk.
+    /// Responds with the hashes of all replicas if `wants_hashes` is set, and otherwise with the store's part of the
+    /// disk report.
     pub(super) fn examine(&mut self, ticket: Ticket, wants_hashes: bool) {
         let reply = if wants_hashes {
             let hashes = |(shard, group): (ShardId, &Group<_>)| ReplicaHashes { shard, hashes: group.hashes() };

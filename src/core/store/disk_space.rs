@@ -1,20 +1,23 @@
-//! A store on a disk that is nearly full. A failed write would end the node, so clients' writes are refused before
-//! that, while there is space for votes, membership changes and deletions. Reads go on.
+//! Handles a nearly full disk. A failed disk write would make the node exit, so client writes are rejected earlier,
+//! while there is still space for votes, membership changes and deletions. Reads continue to work.
 //!
-//! A leader's store refuses the writes, and Prophet moves its leaderships to stores with more space. Below half of the
-//! reserve a store also refuses deletions, and drops entries of leaders as if the network had lost them. So a full
-//! follower stops nothing while a majority has space. It misses the deletions too, so it asks for snapshots, and takes
-//! those that are smaller than its replicas. Where [no majority has space](super::full_peers), the leader refuses.
+//! When free space falls below the reserve, the store rejects writes to the shards that it leads, and Prophet moves its
+//! leaderships to stores with more space. Below half of the reserve, the store also rejects deletions, and drops
+//! entries from leaders as if the network had lost them. A full follower thus blocks nothing while a quorum has space.
+//! Such a follower misses deletions too, so it requests snapshots, and accepts those that are smaller than its
+//! replicas. If [no quorum has space](super::full_peers), the leader rejects the write.
 //!
-//! The [slack](crate::engine::Reclaimer) of the data files counts as free space. A pinned view keeps its part of the
-//! slack from being used, so it is ended before clients' writes are refused for it.
+//! The [slack](crate::engine::Reclaimer) (reusable space inside the data files) counts as free space. A pinned view
+//! prevents part of the slack from being reused, so pinned views are released before they cause client writes to be
+//! rejected.
 //!
 //! Limits:
-//! - the slack is an estimate: scattered deletions leave half-full pages, and a long value cannot use redb's pages. So
-//!   clients may use it only while the disk itself has five eighths of the reserve free. With a higher limit deletions
-//!   could free nothing, since rows that waited in memory when the disk became short may take a quarter of the reserve;
-//! - free space does not show the rows that wait in memory for the next flush: up to two segments of the journal, and a
-//!   page or two for each row. The reserve must be larger than that.
+//! - the slack is an estimate: scattered deletions leave half-full pages, and a long value cannot use redb's pages.
+//!   Clients may therefore use the slack only while the disk itself has five eighths of the reserve free. If they could
+//!   fill the disk further, deletions could free nothing, since rows that were still in memory when space ran short may
+//!   take a quarter of the reserve;
+//! - the free space does not account for rows that are waiting in memory for the next flush: up to two WAL segments,
+//!   and a page or two for each row. The reserve must be larger than that.
 
 use std::collections::BTreeMap;
 
@@ -32,66 +35,70 @@ use crate::{
     wire::{Fullness, Op, RaftMessage, RangeOp, Refusal},
 };
 
-/// A follower that drops entries asks for a snapshot of a shard once in so many election time-outs. Each question costs
-/// its leader a chunk.
+/// A follower that drops entries requests a snapshot of a shard at most once in this many election timeouts. Each
+/// request makes the leader send at least one chunk.
 const ASK_AFTER_ELECTIONS: u64 = 3;
-/// The rows of a snapshot are written to the journal, staged, and moved.
+/// How many times the rows of a snapshot are written to disk: to the WAL, to the staging table, and to the data table.
 const SNAPSHOT_COPIES: u64 = 3;
-/// A snapshot is tiny with at most this part of the reserve, and an append with this part of the free space.
+/// A snapshot counts as tiny up to the reserve divided by this value, and an append up to the free space divided by it.
 const TINY_PART: u64 = 256;
-/// An append of so many bytes that changes the members is taken on any disk. The journal has its space already.
+/// An append that changes the membership is accepted on any disk up to this many bytes, because the WAL has already
+/// allocated the space.
 const MEMBERS_BYTES: u64 = 4 << 10;
-/// Views are ended if they keep this part of the reserve, while the disk has less than twice that part beyond it.
+/// Pinned views are released when they retain more than the reserve divided by this value, and the free space beyond
+/// the reserve is less than twice that amount.
 const PINNED_PART: u64 = 8;
-/// Beside a very large reserve they are ended if they keep this many bytes.
+/// Caps the bytes that pinned views may retain on a nearly full disk, in case the reserve is very large.
 const PINNED_BYTES: Threshold<u64> = threshold!("pinned-bytes", 1 << 30);
 
-/// Free space in bytes. All is zero until the disk was measured.
+/// The disk usage of a store, in bytes. All values are zero until the disk is first measured.
 #[derive(Debug, Default)]
 pub(super) struct DiskSpace {
     pub capacity: u64,
-    /// Free bytes of the disk.
+    /// The free space that the file system reports.
     available: u64,
-    /// The slack of the data files.
+    /// Reusable bytes inside the data files.
     slack: u64,
-    /// The least slack since no view was pinned. The rest is the cost of the views.
+    /// The minimum slack since the last time that no view was pinned. Any slack above this is attributed to pinned
+    /// views.
     slack_without_views: u64,
     live: Live,
-    /// The free bytes that the next flush may need, if the driver has said so.
+    /// The free bytes that the next flush may need, or `None` until the driver reports them.
     flush_bytes: Option<u64>,
-    /// Whether clients' writes are refused.
+    /// Whether client writes are being rejected for lack of space.
     is_full: bool,
-    /// The last state that the other stores were told.
+    /// The disk state that was last sent to the other stores.
     announced: Fullness,
-    /// The shards whose entries were dropped, each with the tick at which its replica asks for a snapshot.
+    /// Shards whose entries were dropped for lack of space, each with the tick at which its replica requests a
+    /// snapshot.
     starved: BTreeMap<ShardId, u64>,
 }
 
 impl DiskSpace {
-    /// Free bytes of the disk, if it was measured.
+    /// Returns the free bytes on the disk, or `None` if the disk has not been measured yet.
     pub fn available(&self) -> Option<u64> {
         (self.capacity > 0).then_some(self.available)
     }
 
-    /// Free bytes of the disk, and of the data files if clients may use them.
+    /// Returns the free bytes on the disk, plus the slack in the data files unless the disk is too full to rely on it.
     fn free(&self, reserve: u64) -> u64 {
         let is_low = self.available < reserve / 8 * 5;
         self.available + if is_low { 0 } else { self.slack }
     }
 
-    /// Bytes that clients may still write; zero while their writes are refused.
+    /// Returns the bytes that clients may still write before reaching `reserve`, or zero while writes are rejected.
     pub fn beyond(&self, reserve: u64) -> u64 {
         if self.is_full { 0 } else { self.free(reserve).saturating_sub(reserve) }
     }
 
-    /// Whether clients' writes must be refused. Once they are, a little more must be free to take them again: otherwise
-    /// the store would lose its leaderships with every few rows.
+    /// Returns whether client writes must be rejected. Once they are, slightly more than the reserve must be free to
+    /// accept them again. Without this hysteresis, the store would lose its leaderships every few rows.
     fn is_short(&self, reserve: u64) -> bool {
         let enough = if self.is_full { reserve + reserve / 16 } else { reserve };
         self.capacity > 0 && self.free(reserve) < enough
     }
 
-    /// Whether pinned views keep space that clients are about to need.
+    /// Returns whether pinned views retain disk space that client writes will soon need.
     fn are_views_too_dear(&self, reserve: u64) -> bool {
         let part = reserve / PINNED_PART;
         let keep_much = self.slack > self.slack_without_views + part.min(PINNED_BYTES.get());
@@ -99,15 +106,15 @@ impl DiskSpace {
     }
 }
 
-/// Whether a message adds commands to the log. The empty entry of a new term is not counted: without it no replica
-/// could read from full disks.
+/// Returns whether `message` appends a non-empty entry to the log. The empty entry of a new term does not count: if
+/// full disks dropped it, no replica could serve reads.
 pub(super) fn brings_commands(message: &Message) -> bool {
     message.get_msg_type() == MessageType::MsgAppend && message.entries.iter().any(|entry| !entry.data.is_empty())
 }
 
 impl Store {
-    /// Whether `message` brings commands for which there is no space. A change of the members passes all the same, or a
-    /// shard with most of its replicas on full disks could never leave them.
+    /// Returns whether `message` must be dropped because the disk has no space for its entries. A membership change is
+    /// still accepted, or a shard with most of its replicas on full disks could never move off them.
     #[inline]
     pub(super) fn must_drop(&self, message: &Message) -> bool {
         if !self.has_no_space_for_entries() || !brings_commands(message) {
@@ -115,12 +122,12 @@ impl Store {
         }
         let bytes: u64 = message.entries.iter().map(|entry| entry.data.len() as u64).sum();
         let changes_members = message.entries.iter().any(|entry| entry.get_entry_type() != EntryType::EntryNormal);
-        // The writes that were under way when the disk became full stand before such a change.
+        // Allow some payload: writes proposed before the disk filled precede the membership change in the log.
         let is_tiny = bytes <= MEMBERS_BYTES.max(self.disk_space.available / TINY_PART);
         !(changes_members && is_tiny)
     }
 
-    /// Refuses a write for which there may be no space.
+    /// Rejects a write if this store, or too many of the shard's voters, may lack the disk space for it.
     pub(super) fn check_disk_space(&self, op: &Op, shard: &Shard) -> Result<(), Refusal> {
         let is_harmless = matches!(op, Op::Txn(txn) if !txn.may_grow() && !op.is_read());
         let is_harmless = is_harmless
@@ -130,7 +137,7 @@ impl Store {
             _ => op.may_repeat(),
         };
         let refused_from = if is_harmless || op.only_removes() && !leaves_row {
-            // Deletions free space in the end, unless the key has to remember them.
+            // Deletions eventually free space, unless they leave a row behind to deduplicate retries.
             Fullness::DropsEntries
         } else if op.is_read() {
             return Ok(());
@@ -157,14 +164,14 @@ impl Store {
         }
     }
 
-    /// Tells the stores that share shards with this one how full its disk is.
+    /// Reports how full the disk is to all stores that share a shard with this one.
     fn announce_fullness(&mut self) {
         let fullness = self.fullness();
         self.disk_space.announced = fullness;
         self.out.send_before_commit.extend(self.peers.neighbours().map(|to| Send::Fullness { to, fullness }));
     }
 
-    /// The data files have this slack.
+    /// Records the reusable bytes inside the data files, and re-evaluates whether the disk is full.
     pub fn set_slack(&mut self, bytes: u64) {
         let space = &mut self.disk_space;
         let has_views = self.features.cuts.len() + self.features.exports.len() + self.features.sending.len() > 0;
@@ -173,17 +180,17 @@ impl Store {
         self.judge_disk_space();
     }
 
-    /// See [`crate::engine::Engine::flush_bytes`].
+    /// Records the free bytes that the next flush may need. See [`crate::engine::Engine::flush_bytes`].
     pub fn set_flush_bytes(&mut self, bytes: u64) {
         self.disk_space.flush_bytes = Some(bytes);
     }
 
-    /// The bytes of all rows and logs, as of the last tick.
+    /// Returns the total size of all live rows and raft logs, as of the last tick.
     pub fn live_bytes(&self) -> Live {
         self.disk_space.live
     }
 
-    /// The disk was measured.
+    /// Records a new measurement of the disk, and re-evaluates whether it is full.
     pub(super) fn set_disk_space(&mut self, capacity: u64, available: u64) {
         (self.disk_space.capacity, self.disk_space.available) = (capacity, available);
         self.judge_disk_space();
@@ -191,7 +198,7 @@ impl Store {
 
     pub(super) fn tick_disk_space(&mut self) {
         let counted = self.replicas.groups().filter_map(|(_, group)| group.machine()).map(KvMachine::bytes).sum();
-        // Rows without an open replica are not counted, so the sum must not fall while there are some.
+        // Rows without an open replica are not counted, so do not let the total decrease while such rows exist.
         let is_all = self.replicas.are_all_active() && self.keys.garbage.is_empty() && self.keys.remnants.is_empty();
         let rows = if is_all { counted } else { self.disk_space.live.rows.max(counted) };
         self.disk_space.live = Live { rows, logs: self.limit_logs() };
@@ -206,7 +213,8 @@ impl Store {
         }
     }
 
-    /// Ends all cuts, exports and outgoing snapshots. Their owners begin again.
+    /// Releases all pinned views by aborting the consistent snapshots, exports and outgoing raft snapshots. Their
+    /// initiators will retry.
     fn end_views(&mut self) {
         probe!(DiskSpace, "a store ends its pinned views, since they keep space that writes need");
         let pinned = self.disk_space.slack - self.disk_space.slack_without_views;
@@ -219,13 +227,14 @@ impl Store {
         }
     }
 
-    /// An entry of `shard` was dropped for lack of space.
+    /// Records that an entry of `shard` was dropped for lack of space, and schedules a snapshot request for that shard.
     pub(super) fn note_dropped_entry(&mut self, shard: ShardId) {
         let due = self.peers.ticks + ASK_AFTER_ELECTIONS * self.config.group.election_ticks as u64;
         self.disk_space.starved.entry(shard).or_insert(due);
     }
 
-    /// One replica in a tick asks, the one that has waited longest.
+    /// Requests a snapshot for a replica that has been dropping entries, since the snapshot may free space. Only one
+    /// replica does so per tick: the one that has waited longest.
     fn ask_for_smaller_snapshot(&mut self) {
         if !self.has_no_space_for_entries() {
             return self.disk_space.starved.clear();
@@ -239,7 +248,8 @@ impl Store {
         }
     }
 
-    /// Whether there is space for the snapshot with this `head`. A full disk takes one that leaves it more space.
+    /// Returns whether there is space for the snapshot with the header `head`. A full disk accepts only a snapshot that
+    /// is smaller than the replica it replaces.
     pub(super) fn has_space_for_snapshot(&self, head: &RaftMessage) -> bool {
         if !self.has_no_space_for_entries() {
             return true;
@@ -247,12 +257,14 @@ impl Store {
         let own = self.replicas.group(head.shard).and_then(Group::machine).map(KvMachine::bytes);
         let new = Group::<KvMachine>::machine_row_of(head).ok().and_then(|row| KvMachine::decode(&row).ok());
         let Some((own, new)) = own.zip(new.as_ref().map(KvMachine::bytes)) else { return false };
-        // The rows of a snapshot that has begun are on the disk in part.
+        // A snapshot in progress already has part of its rows on disk, so do not require that space again.
         let needed = if self.features.receiving.has(head.shard) { 0 } else { SNAPSHOT_COPIES * new };
-        // Without holes their space may not return. So only a tiny one takes the space that an empty one would need.
+        // If the file system cannot punch holes, the space of these rows may never be returned. So only a tiny snapshot
+        // may use the last free space, which an empty snapshot would need.
         let (reserve, is_tiny) = (self.config.disk_reserve, new <= self.config.disk_reserve / TINY_PART);
         planted!(SnapshotTakesLastSpace, let is_tiny = true);
-        // A flush may need a quarter. With no more than that left, the next few writes would forbid it for good.
+        // A flush may need a quarter of the reserve. Keep more than that free, or the next few writes would make
+        // flushing impossible forever.
         let kept = self.disk_space.flush_bytes.filter(|_| is_tiny).unwrap_or(reserve / 8 * 3);
         planted!(SnapshotLeavesOneFlush, let kept = kept.min(reserve / 4));
         planted!(OverrateFlush, let kept = reserve / 4);
@@ -261,6 +273,7 @@ impl Store {
         frees
     }
 
+    /// Re-evaluates whether the disk is full, and reports any change to the other stores and to Prophet.
     fn judge_disk_space(&mut self) {
         let reserve = self.config.disk_reserve;
         let is_full = self.disk_space.is_short(reserve);
@@ -271,7 +284,7 @@ impl Store {
         if was_full == is_full {
             return;
         }
-        // Prophet learns at once that this store should give up its leaderships, or may have some again.
+        // Send a heartbeat immediately, so that Prophet moves leaderships off this store, or may assign some again.
         self.due.store_heartbeat = self.now;
         let (available, free) = (self.disk_space.available, self.disk_space.free(reserve));
         if is_full {
@@ -282,12 +295,12 @@ impl Store {
         }
     }
 
-    /// Whether clients' writes are refused.
+    /// Returns whether client writes are being rejected for lack of disk space.
     pub(super) fn is_disk_full(&self) -> bool {
         self.disk_space.is_full
     }
 
-    /// Whether entries of leaders are dropped.
+    /// Returns whether the disk is so full that followers on this store drop the entries from their leaders.
     pub(super) fn has_no_space_for_entries(&self) -> bool {
         self.disk_space.capacity > 0 && self.disk_space.available < self.config.disk_reserve / 2
     }

@@ -1,8 +1,8 @@
 //! The contract between the store and its features, such as locks, TTLs and splits.
 //!
-//! A feature owns its state and never sees the store. It can read the replicas but not call into a raft group, because
-//! a call that fails quarantines the replica, which changes every feature. So a feature returns the command to propose
-//! or the damage that it found, and the store acts on that.
+//! A feature owns its state and has no access to the store. It can read the replicas, but cannot call into a raft
+//! group, because a failed call quarantines the replica, which changes the state of every feature. Instead, a feature
+//! returns the command to propose or the corruption that it found, and the store acts on that.
 
 use super::{
     StoreConfig, StoreReady, change::recover::Recoveries, keyspace::KeySpace, lifecycle::replica::Replicas,
@@ -10,7 +10,7 @@ use super::{
 };
 use crate::types::{Incarnation, Instant, ShardId, StoreId};
 
-/// The parts of a store that a feature borrows for one call.
+/// The parts of a store that a feature borrows for the duration of one call.
 pub struct Context<'a> {
     pub id: StoreId,
     pub incarnation: Incarnation,
@@ -22,7 +22,8 @@ pub struct Context<'a> {
     pub out: &'a mut StoreReady,
 }
 
-/// Borrows the [`Context`] of a store. A method would borrow the features as well.
+/// Borrows a [`Context`] from a store. This is a macro because a method would borrow the whole store, features
+/// included.
 macro_rules! context {
     ($store:ident) => {
         $crate::store::feature::Context {
@@ -39,30 +40,31 @@ macro_rules! context {
 }
 pub(super) use context;
 
-/// The state outside a feature that decides whether it can work.
+/// The store state that a feature reads to decide whether it has work. See [`Feature::has_work`].
 pub struct Conditions<'a> {
     pub config: &'a StoreConfig,
     pub replicas: &'a Replicas,
     pub keys: &'a KeySpace,
     pub recoveries: &'a Recoveries,
     pub readers: &'a Readers,
-    /// Whether a cut has paused writes.
+    /// Whether a consistent snapshot has paused writes.
     pub are_writes_paused: bool,
 }
 
 /// The hooks that the store calls on each feature in [`super::features::Features`].
 pub trait Feature {
-    /// Whether the feature needs a turn. That turn must make progress, or the store spins.
+    /// Returns whether the feature needs a turn. That turn must make progress, or the store will busy-loop.
     fn has_work(&self, _when: &Conditions) -> bool {
         false
     }
 
-    /// The replica of `shard` was destroyed or quarantined.
+    /// Called when the replica of `shard` was destroyed or quarantined.
     fn replica_gone(&mut self, _shard: ShardId, _cx: &mut Context) {}
 
-    /// Follows [`Self::replica_gone`] after a quarantine: the rows of `shard` in pinned views may be damaged too.
+    /// Called after [`Self::replica_gone`] if the replica was quarantined. The rows of `shard` in pinned views may be
+    /// corrupt too, and must not be served.
     fn distrust(&mut self, _shard: ShardId, _cx: &mut Context) {}
 
-    /// Recounts the feature's state with `invariant!`. Only simulations call it, between two turns.
+    /// Checks the consistency of the feature's state with `invariant!`. Only simulations call this, between turns.
     fn check(&self, _cx: &Context) {}
 }

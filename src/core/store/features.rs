@@ -1,5 +1,5 @@
-//! The list of a store's features. An entry here constructs a feature and calls its [`Feature`] hooks. Its inputs, and
-//! its place in `Store::ready` and `Store::tick`, stay explicit, since their order matters.
+//! The list of a store's features. Adding a feature here constructs it and registers its [`Feature`] hooks. Its inputs,
+//! and its calls in `Store::ready` and `Store::tick`, are wired by hand, because their order matters.
 
 use super::{
     activity::Meter,
@@ -12,7 +12,8 @@ use super::{
 };
 use crate::types::ShardId;
 
-/// A list of trait objects would cost an indirect call for each feature, whenever the driver asks for work.
+/// Generates the `Features` struct, which dispatches each hook statically. A list of trait objects would cost one
+/// indirect call per feature each time the driver checks for work.
 macro_rules! features {
     ($($name:ident: $feature:ty,)*) => {
         /// All features of a store. Hooks run in the order of the fields.

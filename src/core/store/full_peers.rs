@@ -1,7 +1,7 @@
-//! The full disks of other stores, as they report them. A leader with space refuses the writes that a majority has no
-//! space for. Otherwise they would use up the reserve of its followers, and then no deletion could be committed either.
+//! Tracks which other stores have reported a full disk. Even a leader with free space rejects a write if no quorum has
+//! space for it. Otherwise writes would use up the followers' reserve, and then not even a deletion could commit.
 //!
-//! Prophet knows this too, but a leader hears from it too seldom: a reserve fills in seconds.
+//! Prophet has this information too, but its responses reach a leader too rarely: a reserve can fill in seconds.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ use crate::{
     wire::Fullness,
 };
 
-/// The stores that lack space, each with the tick of its last report.
+/// The stores that are short of disk space, each with its disk state and the tick of its last report.
 #[derive(Default)]
 pub(super) struct FullPeers(BTreeMap<StoreId, (Fullness, u64)>);
 
@@ -23,17 +23,20 @@ impl FullPeers {
         }
     }
 
-    /// Forgets the reports from before `tick`. The message that says that a disk has space again may be lost.
+    /// Drops the reports received before `tick`. Reports must expire, because the message that a disk has space again
+    /// may be lost.
     pub fn forget_before(&mut self, tick: u64) {
         self.0.retain(|_, (_, heard)| *heard >= tick);
     }
 
-    /// A store of `shard` that is at least so full, if such stores leave it no majority.
+    /// Returns a voter's store whose fullness is at least `least`, if such stores leave `shard` without a quorum that
+    /// has space. `silent` holds the stores that are currently unresponsive.
     pub fn obstacle(&self, shard: &Shard, least: Fullness, silent: &BTreeSet<StoreId>) -> Option<StoreId> {
         let is_at =
             |peer: &Peer, least: Fullness| self.0.get(&peer.store).is_some_and(|(fullness, _)| *fullness >= least);
         let full = shard.voters().find(|peer| is_at(peer, least))?;
-        // While another node restarts, a follower may use its reserve.
+        // Count unresponsive stores only once a voter drops entries. Until then, a follower may use its reserve while
+        // another node restarts.
         let counts_silent = shard.voters().any(|peer| is_at(peer, Fullness::DropsEntries));
         let lacking = shard.voters().filter(|peer| is_at(peer, least) || counts_silent && silent.contains(&peer.store));
         (2 * lacking.count() >= shard.voters().count()).then_some(full.store)

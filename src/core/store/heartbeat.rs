@@ -1,5 +1,5 @@
-//! Ticks, and heartbeats to Prophet. A new leader, a changed descriptor and a replica that has caught up or fallen
-//! behind are reported at the next tick. Regular heartbeats make up for lost ones.
+//! Handles ticks, and sends heartbeats to Prophet. A new leader, a changed descriptor, and a replica that has caught up
+//! or fallen behind are reported at the next tick. Periodic heartbeats make up for lost reports.
 
 use std::time::Duration;
 
@@ -20,10 +20,10 @@ use crate::{
     wire::{ShardHeartbeat, StoreCheckup},
 };
 
-/// A quiet shard is reported this many times less often.
+/// A quiesced shard sends a heartbeat only once in this many shard heartbeat intervals.
 const QUIET_HEARTBEATS: u32 = 8;
 
-/// The times at which the next messages to Prophet are due.
+/// The times at which the next periodic messages to Prophet are due.
 #[derive(Default)]
 pub(super) struct Due {
     pub store_heartbeat: Instant,
@@ -31,7 +31,7 @@ pub(super) struct Due {
     quiet_heartbeat: Instant,
     pub membership_ask: Instant,
     fetch: Instant,
-    /// Until then this store fetches Prophet's orders at every tick.
+    /// Until this time, the store polls Prophet for orders at every tick.
     pub busy_until: Instant,
 }
 
@@ -80,7 +80,7 @@ impl Store {
         self.send_shard_heartbeats(now);
     }
 
-    /// Prophet's leader is new and needs a heartbeat of every shard.
+    /// Includes quiesced shards in the next round of shard heartbeats, because a new Prophet leader needs all of them.
     pub(super) fn report_all(&mut self) {
         self.due.quiet_heartbeat = self.due.quiet_heartbeat.min(self.due.shard_heartbeat);
     }
@@ -89,7 +89,8 @@ impl Store {
         if now < self.due.store_heartbeat {
             return;
         }
-        // It takes two heartbeats to prove that a remnant may go, and it keeps its disk space until then.
+        // Send heartbeats more often while there are orphaned ranges. Proving that one can be deleted takes two
+        // heartbeats, and it occupies disk space until then.
         let interval = if self.keys.remnants.is_empty() {
             self.store_heartbeat_interval()
         } else {
@@ -112,7 +113,7 @@ impl Store {
         }));
     }
 
-    /// Answers with the state of this moment. No shard wakes for it.
+    /// Responds with a health report of the store's current state, without waking any quiesced shard.
     pub(super) fn check_up(&mut self, ticket: Ticket) {
         let led = self.replicas.groups().filter(|(_, group)| group.leads());
         let checkup = Box::new(StoreCheckup {
@@ -126,8 +127,8 @@ impl Store {
         self.out.send_before_commit.push(Send::Checkup { ticket, checkup });
     }
 
-    /// Prophet sent the settings of the cluster. A shorter interval begins now; a longer one only after the next
-    /// heartbeat, which Prophet already expects.
+    /// Applies the cluster settings that Prophet sent. A shorter heartbeat interval takes effect immediately. A longer
+    /// one takes effect only after the next heartbeat, which Prophet already expects.
     pub(super) fn apply_settings(&mut self, settings: ClusterSettings) {
         if self.config.settings == settings {
             return;
@@ -146,7 +147,7 @@ impl Store {
         self.config.settings.heartbeat(self.config.shard_heartbeat)
     }
 
-    /// Counts of pending work, without zeros.
+    /// Returns the number of pending items for each kind of work, omitting the kinds with none.
     fn unfinished(&self) -> Vec<(&'static str, u64)> {
         let machines = || self.unsettled.iter().filter_map(|shard| self.replicas.group(*shard)?.machine());
         let unsettled = |is_so: fn(&KvMachine) -> bool| machines().filter(|machine| is_so(machine)).count();
@@ -189,7 +190,7 @@ impl Store {
                 *announced = None;
                 continue;
             }
-            // The store's heartbeat stands for quiet shards, in which nothing changes.
+            // Skip quiesced shards: nothing changes in them, and the store heartbeat shows that their leader is alive.
             let is_quiet = group.is_quiet();
             if is_quiet && !quiet_too && announced.as_ref().is_some_and(|announced| announced.is_quiet) {
                 continue;
@@ -201,10 +202,11 @@ impl Store {
             if is_due {
                 heartbeats.extend(heartbeat(group));
             }
-            // A shard may be awake only between two regular heartbeats, and Prophet still needs its new size.
+            // Treat a shard as quiesced only once it was reported in that state. It may wake and quiesce again between
+            // two periodic heartbeats, and Prophet still needs its new size.
             *announced = Some(Announced { news, is_quiet: is_quiet && is_due });
         }
-        // An empty heartbeat fetches Prophet's orders.
+        // Send the message even without heartbeats, to poll Prophet for orders.
         let is_due = now >= self.due.fetch || now < self.due.busy_until;
         if !heartbeats.is_empty() || is_due {
             self.due.fetch = now + self.shard_heartbeat_interval() / 4;

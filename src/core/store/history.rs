@@ -1,11 +1,13 @@
-//! The last changes of the keys of a store's replicas, in memory alone. Watches need their values, and scans check
-//! their parts against them. A continuous backup needs only their keys, and for longer, so it gets a second set of
-//! histories while it asks for them.
+//! The recent key changes of a store's replicas, kept in memory only. Watches need the changed values, and scans use
+//! the history to validate their partial results. A continuous backup needs only the keys, but for longer, so it gets a
+//! second set of histories for as long as it keeps requesting them.
+//!
+//! The *floor* of a key is the revision above which its history is complete.
 //!
 //! Invariants:
 //! - a history has every change of a key above the floor of that key (check W, workload `backups`);
 //! - each set of histories stays within its limit, `limits.watch-history-bytes` or `limits.backup-history-bytes`. The
-//!   oldest changes go first (asserted).
+//!   oldest changes are evicted first (asserted).
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -29,24 +31,26 @@ use crate::{
     wire::{Changed, ChangedKeys, Happened},
 };
 
-/// Bytes of a change beside its key and its value, about.
+/// The approximate memory overhead of one change in bytes, excluding its key and value.
 const CHANGE_BYTES: usize = 2 * size_of::<Changed>();
-/// Floors of one history. Each merge adds one.
+/// The maximum number of per-range floor revisions in one history. Each merge adds one.
 const FLOORS_MAX: Threshold<usize> = threshold!("history-floors", 256);
-/// Bytes of the histories for a backup. In a server only the configuration limits them.
+/// An extra cap, in bytes, on the backup histories, which only simulations lower. In production, only the configured
+/// limit applies.
 const BACKUP_BYTES_MAX: Threshold<usize> = threshold!("backup-history-bytes", usize::MAX);
-/// Bytes of the changes in one page of [`ChangedKeys`], and one revision more. The store's loop collects them.
+/// The size limit of one page of [`ChangedKeys`] in bytes, exceeded only to finish a revision. Pages are built on the
+/// store's loop, so they must stay small.
 const PAGE_BYTES: Threshold<usize> = threshold!("changed-keys-bytes", 512 << 10);
-/// The histories for a backup are dropped when none has asked for so long.
+/// The backup histories are dropped when no backup has requested them for this long.
 const BACKUP_SILENCE_MAX: Duration = Duration::from_secs(3600);
 
-/// The changes of one replica.
+/// The recent key changes of one replica.
 pub struct History {
-    /// Ascending by revision.
+    /// The changes, in ascending order of revision.
     changes: VecDeque<Changed>,
-    /// The floor of the first keys.
+    /// The revision above which the history is complete, for the keys before the first entry of `floors`.
     floor: u64,
-    /// The floors from these keys on, ascending.
+    /// The floor revisions of later key ranges, as (start key, floor) in ascending key order. Merges add these.
     floors: Vec<(Vec<u8>, u64)>,
 }
 
@@ -54,7 +58,8 @@ fn bytes_of(changed: &Changed) -> usize {
     CHANGE_BYTES + changed.bytes()
 }
 
-/// A backup reads the values from its cut, so any change of a single key looks alike to it.
+/// Strips the value from a change, and records any single-key change as a deletion. A backup reads the values from its
+/// consistent snapshot, so it only needs to know which keys changed.
 fn without_value(changed: &Changed) -> Changed {
     let is_range = matches!(changed.happened, Happened::DeleteRange(_));
     let happened = if is_range { changed.happened.clone() } else { Happened::Delete };
@@ -71,7 +76,8 @@ impl History {
         self.floors[..before].last_mut().map_or(&mut self.floor, |(_, floor)| floor)
     }
 
-    /// The parts of `range`, each with whether all its changes after `revision` are here.
+    /// Divides `range` into consecutive parts, each with a flag that says whether the history has all changes of that
+    /// part after `revision`.
     pub fn parts(&self, range: &KeyRange, revision: u64) -> Vec<(KeyRange, bool)> {
         let mut parts = vec![(range.clone(), self.floor <= revision)];
         for (start, floor) in &self.floors {
@@ -86,22 +92,23 @@ impl History {
         parts
     }
 
-    /// The changes of `range` after `revision`.
+    /// Returns the recorded changes in `range` after `revision`.
     pub fn after(&self, range: &KeyRange, revision: u64) -> impl Iterator<Item = Changed> {
         let first = self.changes.partition_point(|changed| changed.revision <= revision);
         self.changes.range(first..).filter_map(move |changed| changed.within(range))
     }
 
-    /// Whether it is certain that no key of `range` has changed after `revision`.
+    /// Returns whether the history proves that no key in `range` has changed after `revision`.
     pub fn has_no_changes(&self, range: &KeyRange, revision: u64) -> bool {
         let is_known = self.parts(range, revision).iter().all(|(_, is_known)| *is_known);
         probe!(Reads, !is_known, "the check of a scan needs changes that a replica has forgotten");
         is_known && self.after(range, revision).next().is_none()
     }
 
-    /// The first keys of `range` that have changed after the revision `after`, and not after `until`.
+    /// Returns the first page of the keys in `range` that changed after revision `after`, up to and including `until`.
+    /// Parts of `range` whose history is incomplete are reported as changed ranges.
     pub fn changed_keys(&self, range: &KeyRange, after: u64, until: u64) -> ChangedKeys {
-        // The oldest changes may be forgotten between two pages, so each page looks at the floors.
+        // Check the floors for every page, because the oldest changes may be evicted between two pages.
         let unknown = self.parts(range, after).into_iter().filter(|(_, is_known)| !is_known);
         let mut ranges = Vec::from_iter(unknown.map(|(part, _)| part));
         probe!(Backups, !ranges.is_empty(), "a store has forgotten changes that a continuous backup asks for");
@@ -139,17 +146,19 @@ impl History {
     }
 }
 
-/// The histories of all replicas with data, within one limit.
+/// The histories of all replicas with data, sharing one memory limit.
 #[derive(Default)]
 struct HistorySet {
     by_shard: ByShard<History>,
-    /// The changes by age: those of a shard up to a revision, and their bytes.
+    /// The eviction queue, oldest first. Each item covers a shard's changes up to a revision, and holds their size in
+    /// bytes.
     ages: VecDeque<(ShardId, u64, usize)>,
     bytes: usize,
 }
 
 impl HistorySet {
-    /// The same changes and floors. The changes keep the bytes that they were counted with, until they are forgotten.
+    /// Returns a copy of the histories without the values. The copied changes are still charged at their original size
+    /// until they are evicted.
     fn without_values(&self) -> HistorySet {
         let mut by_shard = ByShard::default();
         for (shard, History { changes, floor, floors }) in self.by_shard.iter() {
@@ -191,7 +200,7 @@ impl HistorySet {
             "{shard}: the revisions of its history go back"
         );
         self.trim(bytes_max.saturating_sub(bytes));
-        // The newest changes stay even if they are too long, or no watcher would ever hear of a long value.
+        // Keep the newest changes even if they exceed the limit, or watchers would never see a large value.
         self.ages.push_back((shard, last, bytes));
         self.bytes += bytes;
         invariant!(self.bytes <= bytes_max.max(bytes), "the histories have {} bytes of {bytes_max}", self.bytes);
@@ -215,7 +224,7 @@ impl HistorySet {
         let Some((right, range)) = right else { return };
         planted!(SplitLosesHistory, let changes = VecDeque::new());
         let changes: VecDeque<_> = changes.iter().filter_map(|changed| changed.within(range)).collect();
-        // These bytes count twice until the old shard's turn comes.
+        // These bytes are charged twice until the parent shard's items leave the eviction queue.
         if let Some(last) = changes.back() {
             let bytes = changes.iter().map(bytes_of).sum();
             self.ages.push_back((right, last.revision, bytes));
@@ -249,28 +258,28 @@ impl HistorySet {
     }
 }
 
-/// The histories of a store.
+/// The change histories of a store: one set for watches, and optionally one for a continuous backup.
 #[derive(Default)]
 pub struct Histories {
     for_watches: HistorySet,
     for_backup: Option<HistorySet>,
-    /// The last time at which a continuous backup has asked.
+    /// The time of the last request from a continuous backup.
     backup_asked: Instant,
 }
 
 impl Histories {
-    /// The history with values.
+    /// Returns the history of `shard` that includes values, as watches and scans use it.
     pub fn get(&self, shard: ShardId) -> Option<&History> {
         self.for_watches.by_shard.get(shard)
     }
 
-    /// The history for a continuous backup.
+    /// Returns the keys-only history of `shard`, if a continuous backup is active.
     pub fn of_keys(&self, shard: ShardId) -> Option<&History> {
         self.for_backup.as_ref()?.by_shard.get(shard)
     }
 
-    /// A continuous backup will ask for the changes from now on. It gets those for watches as a start, which reach back
-    /// to its last cut if this store has only just started.
+    /// Starts or keeps recording changes for a continuous backup. A new set starts as a copy of the watch histories,
+    /// which reach back to the backup's last consistent snapshot if this store has only just started.
     pub fn keep_for_backup(&mut self, now: Instant) {
         self.for_backup.get_or_insert_with(|| self.for_watches.without_values());
         self.backup_asked = now;
@@ -284,17 +293,18 @@ impl Histories {
         std::iter::once(&mut self.for_watches).chain(&mut self.for_backup)
     }
 
-    /// A replica was opened at this revision. After a split it has a history already.
+    /// Starts an empty history for a replica that was opened at `revision`. A replica that a split created keeps the
+    /// history it inherited.
     pub fn open(&mut self, shard: ShardId, revision: u64) {
         self.sets().for_each(|set| set.open(shard, revision));
     }
 
-    /// A snapshot has taken the replica to this revision.
+    /// Discards the history of `shard` and starts a new one at `revision`, after a raft snapshot was installed.
     pub fn restart(&mut self, shard: ShardId, revision: u64) {
         self.sets().for_each(|set| set.restart(shard, revision));
     }
 
-    /// Adds the changes of a turn.
+    /// Appends the changes that `shard` applied in this turn, and evicts the oldest changes if over the limit.
     pub fn record(&mut self, shard: ShardId, changes: Drain<Changed>, config: &StoreConfig) {
         if let Some(set) = &mut self.for_backup {
             let bytes_max = config.backup_history_bytes_max.min(BACKUP_BYTES_MAX.get());
@@ -303,12 +313,14 @@ impl Histories {
         self.for_watches.record(shard, changes, config.history_bytes_max);
     }
 
-    /// `left` keeps the keys of its range, and `right` goes on with the others, if it has a replica here.
+    /// Divides a history after a split. `left` keeps the changes in its new range. `right` receives the others, if that
+    /// shard has a replica on this store.
     pub fn split(&mut self, left: (ShardId, &KeyRange), right: Option<(ShardId, &KeyRange)>) {
         self.sets().for_each(|set| set.split(left, right));
     }
 
-    /// `shard` has got the keys from `start` on. Their changes up to `revision` have stayed behind.
+    /// Records that a merge gave `shard` the keys from `start` on. The history of those keys is not transferred, so it
+    /// is complete only above `revision`.
     pub fn merge(&mut self, shard: ShardId, start: &[u8], revision: u64) {
         self.sets().for_each(|set| set.merge(shard, start, revision));
     }

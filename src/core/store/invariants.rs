@@ -1,5 +1,5 @@
-//! Checks the state that several files change together, after each turn. An `assert!` that fails ends the node, whose
-//! next start reads everything from disk. Only simulations evaluate the recounts.
+//! Checks, after each turn, the consistency of state that several modules update together. A failed `assert!` makes the
+//! node exit, and the restart rebuilds all state from disk. Only simulations run the more expensive recounts.
 
 use super::{
     Store,
@@ -11,11 +11,12 @@ use crate::{
     types::{Shard, ShardId},
 };
 
-/// Ticks between two recounts. A wrong count stays wrong, and a recount in each turn would slow the seeds down.
+/// The interval between recounts, in ticks. A wrong count stays wrong, so recounting in every turn would only slow
+/// simulations down.
 const RECOUNT_TICKS: u64 = 4;
 
 impl Store {
-    /// `turned` are the shards whose groups had output.
+    /// Checks the store's invariants after a turn. `turned` lists the shards whose raft groups wrote to the batch.
     pub(super) fn assert_invariants(&self, turned: &[ShardId]) {
         self.assert_reservations();
         turned.iter().for_each(|shard| self.assert_keys(*shard));
@@ -24,7 +25,8 @@ impl Store {
         }
     }
 
-    /// Before a tick: counters and indexes agree with the collections that they describe.
+    /// Checks that counters and indexes agree with the collections that they describe. Runs before a tick, and only in
+    /// simulations.
     pub(super) fn check_counts(&mut self) {
         if !invariant::is_checked() || !self.peers.ticks.is_multiple_of(RECOUNT_TICKS) {
             return;
@@ -37,7 +39,7 @@ impl Store {
         }
     }
 
-    /// Keys are reserved for a snapshot that arrives, or whose installation is not done.
+    /// Asserts that keys are reserved only for a snapshot that is being received, or whose installation is unfinished.
     fn assert_reservations(&self) {
         for shard in self.keys.reserved() {
             let is_installing = match self.replicas.get(shard) {
@@ -52,14 +54,14 @@ impl Store {
         }
     }
 
-    /// A replica holds the keys of its descriptor.
+    /// Asserts that the replica of `shard` owns exactly the key range in its descriptor.
     fn assert_keys(&self, shard: ShardId) {
         let Some(Shard { range, .. }) = self.replicas.descriptor(shard) else { return };
         assert!(!self.replicas.is(shard, State::AwaitingSnapshot), "{shard} got data without an installation");
         assert_eq!(self.keys.held_by(shard), Some(range), "{shard} holds other keys than its own");
     }
 
-    /// A request that waits here has its proposal or read in the group.
+    /// Asserts that each pending request for `shard` has a pending proposal or read in the raft group.
     fn assert_requests(&self, shard: ShardId) {
         let here = self.waiting.count_of(shard);
         let in_group = self.replicas.group(shard).map_or(0, |group| group.unanswered());

@@ -1,4 +1,4 @@
-//! Input and output of a store.
+//! The inputs, outputs and configuration of a store.
 
 use std::{collections::BTreeMap, fmt, time::Duration};
 
@@ -17,125 +17,130 @@ use crate::{
     },
 };
 
-/// A damaged value, as the node knows it.
+/// The repair status of a value that is corrupt on this node's disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Damaged {
-    /// Its prospect.
+    /// Whether the value can still be repaired from another replica.
     pub fate: Fate,
-    /// See [`crate::shard::readable_version`].
+    /// Whether a plain write can replace the value without reading it. See [`crate::shard::readable_version`].
     pub can_overwrite: bool,
 }
 
-/// An input.
+/// An event that the driver passes to [`Store::step`](super::Store::step).
 #[derive(Debug)]
 pub enum Input {
-    /// A tick of raft's clock.
+    /// A tick of the logical raft clock.
     Tick,
-    /// A raft message.
+    /// A raft message from another store.
     Raft(RaftMessage),
-    /// Rows of a snapshot.
+    /// A chunk of an incoming raft snapshot.
     Chunk(Box<SnapshotChunk>),
-    /// The answer to a chunk.
+    /// The receiver's acknowledgement of a snapshot chunk that this store sent.
     ChunkAck(SnapshotAck),
-    /// A request.
+    /// A client request for one shard.
     Request {
-        /// The sender.
+        /// Identifies the sender, for the response.
         ticket: Ticket,
-        /// The time at which it arrived, on the node's clock.
+        /// The arrival time of the request, on the node's clock.
         arrived: Instant,
-        /// The request.
+        /// The operation, with its shard, epoch and timeout.
         request: DataRequest,
     },
-    /// Prophet answered the store's heartbeat.
+    /// Prophet's response to the store heartbeat.
     StoreOrders(StoreOrders),
-    /// Prophet answered the shards' heartbeats.
+    /// Prophet's response to the shard heartbeats.
     ShardOrders(Vec<ShardOrder>),
-    /// Prophet's ids for a split; `None` if it gives none now.
+    /// Prophet's response to [`Send::AskSplitIds`].
     SplitIds {
-        /// The shard that is to be split.
+        /// The shard to split.
         shard: ShardId,
-        /// The new shard and its replicas.
+        /// The ids of the new shard and of its replicas, or `None` if Prophet cannot allocate ids at the moment.
         ids: Option<(ShardId, Vec<ReplicaId>)>,
     },
-    /// A peer says that a replica was removed.
+    /// A peer reports that a replica on this store was removed from its shard.
     Removed(Removal),
-    /// Prophet says that a replica was removed. Unlike a peer it has no rows, so that proves no copy of them.
+    /// Prophet reports that a replica on this store was removed from its shard. Unlike a peer, Prophet holds no rows,
+    /// so this report does not prove that another copy of them exists.
     NoMember(Removal),
-    /// Prophet says that these keys of remnants are served.
+    /// Prophet reports that a shard leader serves these parts of orphaned ranges, so their rows can be deleted.
     Served(Vec<ServedKeys>),
-    /// Another store runs.
+    /// A liveness message from another store.
     Alive {
-        /// The other store.
+        /// The sending store.
         store: StoreId,
-        /// Shards whose replica there is out of service.
+        /// Shards whose replica on the sending store is quarantined.
         without: Vec<ShardId>,
-        /// The sender's wall clock in Unix milliseconds, if the cluster's version has it.
+        /// The sender's wall clock in Unix milliseconds, if the cluster version supports it.
         wall_clock: Option<u64>,
     },
-    /// The state of another store's disk.
+    /// Another store reports how full its disk is.
     Fullness(StoreId, Fullness),
-    /// Prophet needs a heartbeat of every shard that this store leads.
+    /// Prophet needs a heartbeat from every shard that this store leads, including the quiesced ones.
     ReportAll,
-    /// Messages to that store are lost at the moment.
+    /// The connection to the given store is broken, so messages to it are being lost.
     Unreachable(StoreId),
-    /// The process of that store has probably ended.
+    /// The process of the given store has probably exited.
     Gone(StoreId),
-    /// The disk's capacity and free space in bytes.
+    /// A new measurement of the local disk.
     Space {
-        /// The size of the disk.
+        /// The total size of the disk in bytes.
         capacity: u64,
-        /// Free bytes.
+        /// The free space on the disk in bytes.
         available: u64,
     },
-    /// The node stops: transfer all leaderships.
+    /// The node is shutting down: transfer all leaderships to other stores.
     HandOver,
-    /// The node still leads while it stops: try again where no transfer is under way, twice at most for a replica.
+    /// The node is shutting down but still leads some shards. Retry the leadership transfer wherever none is in
+    /// progress, at most twice per replica.
     KeepHandingOver,
-    /// A node asks for the state of this store.
+    /// A request for this store's health report.
     Checkup(Ticket),
-    /// Questions and answers that confirm reads.
+    /// Requests and responses of the protocol that confirms leadership for linearizable reads.
     Confirm {
-        /// The sender.
+        /// The sending store.
         store: StoreId,
-        /// Those of all its shards.
+        /// The requests and responses for all shards, batched into one message.
         confirmations: Vec<Confirmation>,
     },
-    /// Several raft messages.
+    /// A batch of raft messages from another store.
     Rafts(Vec<RaftMessage>),
-    /// The result of a [`Send::Read`].
+    /// The result of a [`Send::Read`] job, from a reader thread.
     Read(Box<ReadResult>),
-    /// A step of a cut.
+    /// A request to perform one step of a consistent snapshot.
     Cut(Ticket, CutId, Box<CutStep>),
-    /// Time has passed since the pause for a cut was asked for. Ticks are too coarse for that.
+    /// A timer for the write pause of a consistent snapshot has fired, after half of the pause or at its end. Raft
+    /// ticks are too coarse to time the pause.
     CutTime {
-        /// The cut.
+        /// The consistent snapshot that paused writes.
         cut: CutId,
-        /// Whether the whole pause is over, and not only its first half.
+        /// True if the whole pause has elapsed, false if only its first half has.
         is_over: bool,
     },
-    /// A question for changes of keys.
+    /// A request for key changes, on behalf of a node's watchers.
     Poll(Ticket, Box<Poll>),
-    /// Prophet answered [`Send::Activity`].
+    /// Prophet's split and merge orders, in response to [`Send::Activity`].
     Boundaries(Vec<BoundaryOrder>),
-    /// The result of [`Send::Absorb`].
+    /// The result of a [`Send::Absorb`] call.
     Absorbed {
-        /// The frozen shard.
+        /// The frozen shard that is being merged.
         shard: ShardId,
-        /// The answer of its left neighbour, if there is one.
+        /// The response of the left neighbour, or `None` if there was none.
         answer: Option<Box<RangeAnswer>>,
     },
-    /// All damaged values that are known and not repaired, by key.
+    /// The full set of known corrupt values that are not repaired yet, by key.
     Damage(BTreeMap<Bytes, Damaged>),
-    /// A scrub has found that the rows of this shard do not add up to its sums.
+    /// A scrub found that the rows of this shard do not match its stats.
     Miscounted(ShardId),
-    /// A node asks for the store's part of a report on the disk, or with `true` for the hashes of its replicas.
+    /// A request for the store's part of the disk report or, if the flag is set, for the hashes of its replicas.
     Examine(Ticket, bool),
-    /// The request of a [`Send::Scan`] whose view gives no plain page.
+    /// A scan from [`Send::Scan`] that hit a lock, an expired key or corruption. The store must execute it again
+    /// itself.
     Rescan(Ticket, Box<DataRequest>),
 }
 
 impl Input {
-    /// A request has waited until `clock`.
+    /// Deducts the time that a request has spent queued, from its arrival until `clock`, from its timeout and from any
+    /// TTL that has a fixed end. Does nothing for other inputs.
     pub fn deduct_wait(&mut self, clock: Instant) {
         if let Input::Request { arrived, request, .. } = self {
             let waited = clock.since(*arrived);
@@ -144,7 +149,7 @@ impl Input {
         }
     }
 
-    /// The bytes of the inputs that can be long.
+    /// Returns the payload size in bytes, for memory accounting. Inputs that are always small count as zero.
     pub fn bytes(&self) -> usize {
         match self {
             Input::Raft(message) => message.message.len(),
@@ -160,152 +165,154 @@ impl Input {
     }
 }
 
-/// An output.
+/// An output of the store: a message to send, or a task for the node to run.
 #[derive(Debug, PartialEq)]
 pub enum Send {
     /// A raft message to another store.
     Raft {
-        /// The receiver.
+        /// The destination store.
         to: StoreId,
-        /// Whether it goes over the bulk channel.
+        /// Whether to send the message over the bulk channel.
         bulk: bool,
-        /// The message.
+        /// The raft message with its routing header.
         message: RaftMessage,
     },
-    /// Rows of a snapshot.
+    /// A chunk of an outgoing raft snapshot.
     Chunk {
-        /// The receiver.
+        /// The destination store.
         to: StoreId,
-        /// The rows.
+        /// The chunk with its rows.
         chunk: Box<SnapshotChunk>,
     },
-    /// The answer to a chunk.
+    /// The acknowledgement of a received snapshot chunk.
     ChunkAck {
-        /// The receiver.
+        /// The store that sent the chunk.
         to: StoreId,
-        /// The answer.
+        /// The progress or the result of the snapshot transfer.
         ack: SnapshotAck,
     },
-    /// The answer to a request.
+    /// The response to an [`Input::Request`].
     Reply {
-        /// The sender of the request.
+        /// Identifies the sender of the request.
         ticket: Ticket,
-        /// The answer.
+        /// The result of the request.
         reply: DataReply,
     },
-    /// The store's heartbeat.
+    /// The store's heartbeat to Prophet.
     StoreHeartbeat(StoreStats),
-    /// Heartbeats of the shards that this store leads.
+    /// Heartbeats to Prophet for the shards that this store leads.
     ShardHeartbeats(Vec<ShardHeartbeat>),
-    /// Notifies a replica that it was removed.
+    /// Notifies a replica that it was removed from its shard.
     Removed {
         /// The store of the removed replica.
         to: StoreId,
-        /// The message to it.
+        /// The removed replica, and the epoch that proves its removal.
         removal: Removal,
     },
-    /// Notifies another store that this one runs.
+    /// A liveness message to another store.
     Alive {
-        /// The receiver.
+        /// The destination store.
         to: StoreId,
-        /// Shards of both stores whose replica here is out of service.
+        /// Shards shared with the destination whose replica on this store is quarantined.
         without: Vec<ShardId>,
-        /// The sender's wall clock in Unix milliseconds, if the cluster's version has it.
+        /// This node's wall clock in Unix milliseconds, if the cluster version supports it.
         wall_clock: Option<u64>,
     },
-    /// Tells another store the state of this one's disk.
+    /// Reports to another store how full this store's disk is.
     Fullness {
-        /// The receiver.
+        /// The destination store.
         to: StoreId,
-        /// That state.
+        /// The kinds of writes for which the disk has no space.
         fullness: Fullness,
     },
-    /// Asks Prophet whether these replicas are still members.
+    /// Asks Prophet whether these replicas are still members of their shards.
     AskMembership(Vec<MembershipAsk>),
-    /// Asks Prophet for the ids of a split.
+    /// Requests ids from Prophet for the new shard of a split and for its replicas.
     AskSplitIds {
-        /// The shard that is to be split.
+        /// The shard to split.
         shard: ShardId,
-        /// Replicas that the new shard will have.
+        /// The number of replicas that the new shard will have.
         replicas: u32,
     },
-    /// The status of some replicas changed.
+    /// Reports to the node that the route or the quarantine status of some replicas changed.
     Status(StatusChange),
-    /// The answer to [`Input::Checkup`].
+    /// The response to [`Input::Checkup`].
     Checkup {
-        /// The sender of the question.
+        /// Identifies the sender of the request.
         ticket: Ticket,
-        /// The answer.
+        /// The store's health report.
         checkup: Box<StoreCheckup>,
     },
-    /// Questions and answers that confirm reads.
+    /// Requests and responses of the protocol that confirms leadership for linearizable reads.
     Confirm {
-        /// The receiver.
+        /// The destination store.
         to: StoreId,
-        /// Those of all shards.
+        /// The requests and responses for all shards, batched into one message.
         confirmations: Vec<Confirmation>,
     },
-    /// Asks the node to run this on a reader thread, and to answer with [`Input::Read`].
+    /// A disk read that the node must run on a reader thread. The result comes back as [`Input::Read`].
     Read(Box<ReadJob>),
-    /// Asks the node to end a transaction, unless its coordinator works on it.
+    /// Reports locks that were held for too long. The node resolves their transaction, unless its coordinator is still
+    /// working on it.
     Overdue(Box<Overdue>),
-    /// The answer to [`Input::Cut`].
+    /// The response to [`Input::Cut`].
     Cut {
-        /// The sender of the step.
+        /// Identifies the sender of the request.
         ticket: Ticket,
-        /// The answer.
+        /// The result of the consistent snapshot's step.
         reply: CutReply,
     },
-    /// The answer to [`Input::Poll`].
+    /// The response to [`Input::Poll`].
     Polled {
-        /// The sender of the poll.
+        /// Identifies the sender of the poll.
         ticket: Ticket,
-        /// The news, or the reason why the store takes no poll now.
+        /// The key changes, or the reason why the store currently rejects polls.
         polled: Result<Vec<Polled>, String>,
     },
-    /// Reports the use of this store's shards to Prophet.
+    /// Reports the load of this store's shards to Prophet, which uses it to order splits and merges.
     Activity(Box<Activity>),
-    /// Asks the node to send a frozen shard to its left neighbour, and to answer with [`Input::Absorbed`].
+    /// A frozen shard that the node must send to its left neighbour for a merge. The result comes back as
+    /// [`Input::Absorbed`].
     Absorb {
-        /// The frozen shard.
+        /// The frozen shard that is being merged.
         shard: ShardId,
-        /// Its first key.
+        /// The first key of the frozen shard, by which the node finds the left neighbour.
         start: Bytes,
-        /// Its machine and its rows.
+        /// The encoded state machine and the rows of the frozen shard.
         right: Box<Frozen>,
-        /// Whether the neighbour has it already, and is only asked for its confirmation.
+        /// Whether the neighbour already has the rows, so that this call only checks if the merge is confirmed.
         only_asks: bool,
     },
-    /// The answer to [`Input::Examine`].
+    /// The response to [`Input::Examine`].
     Examined {
-        /// The sender of the question.
+        /// Identifies the sender of the request.
         ticket: Ticket,
-        /// The answer.
+        /// The disk report or the replica hashes.
         reply: DiskReply,
     },
-    /// Asks the driver to read a scan, and to answer its sender.
+    /// A scan that the node must execute outside the store's turns. The node also sends the response to the client.
     Scan(Box<DetachedScan>),
 }
 
-/// The answer to a request for a page of a cut or an export.
+/// A finished page of a consistent snapshot or an export, ready to be sent.
 pub struct Served {
     pub reply: Send,
-    /// Bytes of the rows in it.
+    /// The size of the page's rows in bytes.
     pub bytes: u64,
-    /// A shard in which the read met a damaged row, and the reason.
+    /// The shard and the error message, if the read hit a corrupt row.
     pub damage: Option<(ShardId, String)>,
 }
 
-/// A confirmed scan with its view.
+/// A scan whose read index is confirmed, with the view to read from. Any thread can execute it.
 pub struct DetachedScan {
-    /// The sender.
+    /// Identifies the sender of the request, for the response.
     pub ticket: Ticket,
-    /// The request, with the time that is left of its timeout.
+    /// The scan request, with its remaining timeout.
     pub request: DataRequest,
     pub(super) view: View,
-    /// The page must have no value that expires before this time of the shard.
+    /// The expiry cutoff, in shard time. The page must not contain a value that expires before it.
     pub(super) overdue: u64,
-    /// The time of the shard from which the TTLs of the page count.
+    /// The shard time from which the remaining TTLs in the page are computed.
     pub(super) time: u64,
 }
 
@@ -321,107 +328,108 @@ impl PartialEq for DetachedScan {
     }
 }
 
-/// Keys of a shard that a transaction has kept locked for some time.
+/// Keys of one shard that a transaction has kept locked for longer than expected.
 #[derive(Debug, PartialEq)]
 pub struct Overdue {
-    /// The shard, and that time.
+    /// The shard, the transaction id and the age of the locks.
     pub lock: LongLock,
-    /// The transaction.
+    /// The transaction that holds the locks.
     pub owner: LockOwner,
-    /// The keys, ascending.
+    /// The locked keys, in ascending order.
     pub keys: Vec<Bytes>,
 }
 
-/// The part of a heartbeat that the store itself knows. The driver adds addresses and labels.
+/// The part of a store heartbeat that the store fills in. The driver adds the node's addresses and labels.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct StoreStats {
-    /// The number of replicas.
+    /// The number of replicas on the store.
     pub shard_count: u64,
-    /// The number of leaders.
+    /// The number of shards that the store leads.
     pub leader_count: u64,
-    /// Bytes of the keys and values in all replicas.
+    /// The total size of the keys and values of all replicas, in bytes.
     pub stored_bytes: u64,
-    /// Replicas out of service. The replica id is zero where the row cannot be read.
+    /// The quarantined replicas. The replica id is zero if the replica's metadata is unreadable.
     pub quarantined: Vec<(ShardId, ReplicaId)>,
-    /// Replicas with data that know no leader.
+    /// Replicas with data that Prophet may need for a recovery, mainly those that know no leader.
     pub leaderless: Vec<Leaderless>,
-    /// The rows that are kept of former replicas.
+    /// The orphaned ranges: rows of former replicas that the store keeps because no other copy is known.
     pub remnants: Vec<Leaderless>,
-    /// Shards that Prophet sought data of, and that have none here.
+    /// Shards for which Prophet is looking for data to recover from, and of which this store has none.
     pub without: Vec<ShardId>,
-    /// Bytes of the disk.
+    /// The total size of the disk in bytes.
     pub capacity: u64,
-    /// Bytes that are free.
+    /// Bytes that clients may still write: the free space beyond the reserve.
     pub available: u64,
-    /// The time until the next heartbeat.
+    /// The interval until the store's next heartbeat.
     pub heartbeat: Duration,
 }
 
-/// The output of a turn.
+/// The messages and trace events that one turn of a store produces.
 #[derive(Debug, Default)]
 pub struct StoreReady {
-    /// Messages that may leave before the batch is committed.
+    /// Messages that may be sent before the turn's batch is committed.
     pub send_before_commit: Vec<Send>,
-    /// Messages that must not leave before the batch is committed.
+    /// Messages that must not be sent until the turn's batch is committed.
     pub send_after_commit: Vec<Send>,
-    /// Facts for the simulator.
+    /// Trace events for the simulator and the metrics.
     pub facts: Vec<Fact>,
 }
 
 impl StoreReady {
-    /// Answers a request without waiting for the batch.
+    /// Queues the response to a request, to be sent without waiting for the batch to commit.
     pub(super) fn reply(&mut self, ticket: Ticket, reply: DataReply) {
         self.send_before_commit.push(Send::Reply { ticket, reply });
     }
 
-    /// Whether there is nothing to hand to the driver.
+    /// Returns whether there are no messages and no trace events for the driver.
     pub(super) fn is_empty(&self) -> bool {
         self.send_before_commit.is_empty() && self.send_after_commit.is_empty() && self.facts.is_empty()
     }
 }
 
-/// The settings of a store.
+/// The configuration of a store.
 #[derive(Clone, Debug)]
 pub struct StoreConfig {
-    /// The settings of each group.
+    /// The configuration of each raft group.
     pub group: GroupConfig,
-    /// Interval between heartbeats of the store. Down-times may demand a shorter one.
+    /// The interval between store heartbeats. A short down-time in the cluster settings shortens it.
     pub store_heartbeat: Duration,
-    /// Interval between heartbeats of the shards. Down-times may demand a shorter one.
+    /// The interval between shard heartbeats. A short down-time in the cluster settings shortens it.
     pub shard_heartbeat: Duration,
-    /// The settings of the cluster, until Prophet sends newer ones.
+    /// The cluster settings. Prophet replaces them at runtime.
     pub settings: ClusterSettings,
-    /// Bytes of a key at the most.
+    /// The maximum size of a key in bytes.
     pub key_bytes_max: usize,
-    /// Bytes of a value at the most.
+    /// The maximum size of a value in bytes.
     pub value_bytes_max: usize,
-    /// Requests that may wait at once.
+    /// The maximum number of pending requests.
     pub requests_max: usize,
-    /// Bytes of requests that may wait at once. Writes stand in the raft logs meanwhile, and so in memory.
+    /// The maximum total size of pending requests in bytes. A pending write sits in a raft log, and so in memory.
     pub requests_bytes_max: usize,
-    /// Bytes that reads may find in one turn. They stay in memory until the network takes them.
+    /// The maximum bytes of read results per turn. The results stay in memory until the network has sent them.
     pub answers_bytes_max: u64,
-    /// Free bytes of the disk below which clients' writes are refused. Below half of it, entries of leaders are
-    /// dropped.
+    /// The free disk space, in bytes, below which client writes are rejected. Below half of this reserve, followers
+    /// also drop the entries that their leaders send.
     pub disk_reserve: u64,
-    /// Replicas with a lower id are from before a [restore](crate::restore). They only keep their data for a recovery.
+    /// The lowest replica id created after the last [restore](crate::restore). Replicas with a lower id are fenced:
+    /// they only keep their data for a recovery.
     pub first_replica: ReplicaId,
-    /// Bytes of rows in one chunk of a snapshot, about.
+    /// The approximate size of a snapshot chunk in bytes.
     pub snapshot_chunk_bytes: u64,
-    /// Snapshots that are sent at once, and twice the number of exports.
+    /// The maximum number of concurrent outgoing raft snapshots. The limit on concurrent exports is half of this.
     pub snapshots_max: usize,
-    /// Chunks of snapshots on their way from this store.
+    /// The maximum number of unacknowledged snapshot chunks that this store may have in flight.
     pub snapshot_chunks_max: u32,
-    /// Interval at which replicas ask Prophet whether they are still members.
+    /// The interval at which replicas check with Prophet that they are still members of their shards.
     pub membership_check: Duration,
-    /// Bytes of the changes that are kept for watches.
+    /// The memory limit, in bytes, for the change history that serves watches.
     pub history_bytes_max: usize,
-    /// The same for a continuous backup.
+    /// The memory limit, in bytes, for the change history that serves a continuous backup.
     pub backup_history_bytes_max: usize,
 }
 
 impl StoreConfig {
-    /// From the configuration file and the settings of the cluster.
+    /// Builds the store's configuration from the node's configuration and the cluster settings.
     pub fn new(config: &Config, settings: ClusterSettings) -> StoreConfig {
         StoreConfig {
             group: GroupConfig::new(config),
@@ -445,24 +453,24 @@ impl StoreConfig {
     }
 }
 
-/// Changes of [`StoreStatus`].
+/// An incremental update to a [`StoreStatus`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StatusChange {
     /// Routes that are new or have changed.
     pub changed: Vec<ShardRoute>,
-    /// Shards without a replica here now.
+    /// Shards that no longer have a usable replica on this store.
     pub gone: Vec<ShardId>,
-    /// All replicas out of service with the reason, if one was added or removed.
+    /// The full set of quarantined replicas with their reasons, or `None` if the set is unchanged.
     pub quarantined: Option<BTreeMap<ShardId, String>>,
 }
 
 /// The status of a store's replicas, for the router and for administrators.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoreStatus {
-    /// The store.
+    /// The id of the store.
     pub store: StoreId,
-    /// The routes that its replicas know.
+    /// The route of each shard, as its local replica knows it.
     pub routes: Vec<ShardRoute>,
-    /// Replicas out of service, and the reason.
+    /// The quarantined replicas, each with the reason for its quarantine.
     pub quarantined: BTreeMap<ShardId, String>,
 }

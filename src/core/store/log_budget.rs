@@ -1,6 +1,6 @@
-//! The raft logs of a store share a budget. The limits of a single log would let a store with many shards fill its disk
-//! with entries for one replica that is away. Over the budget the longest logs are cut, and their laggards get
-//! snapshots.
+//! A shared size budget for all raft logs of a store. With per-log limits alone, a store with many shards could fill
+//! its disk with entries for an offline follower. When the budget is exceeded, the longest logs are truncated, and
+//! their lagging followers catch up by snapshot.
 
 use super::Store;
 use crate::{
@@ -8,13 +8,14 @@ use crate::{
     threshold::{Threshold, threshold},
 };
 
-/// Bytes of all logs at most, unless the disk is small or full.
+/// The maximum total size of a store's raft logs in bytes. The budget is lower on a small or nearly full disk.
 const LOG_BYTES_MAX: Threshold<u64> = threshold!("store-log-bytes", 256 << 20);
-/// They take at most this part of the disk's free space.
+/// The raft logs may use at most the disk's free space divided by this value.
 const FREE_PART: u64 = 8;
 
 impl Store {
-    /// Cuts the longest logs if all together are over the budget. Gives their bytes before that.
+    /// Truncates the longest raft logs if their total size exceeds the budget. Returns the total bytes before
+    /// truncation.
     pub(super) fn limit_logs(&mut self) -> u64 {
         let budget = LOG_BYTES_MAX.get().min(self.disk_space.available().map_or(u64::MAX, |free| free / FREE_PART));
         let total = self.replicas.groups().map(|(_, group)| group.log_bytes()).sum();
@@ -33,7 +34,8 @@ impl Store {
     }
 }
 
-/// The greatest length to which logs of these `lengths` can be cut, so that they fit into `budget`.
+/// Returns the largest per-log size limit with which logs of the given `lengths` fit into `budget`, or `u64::MAX` if
+/// they already fit.
 fn share(mut lengths: Vec<u64>, mut budget: u64) -> u64 {
     lengths.sort_unstable();
     for (nth, length) in lengths.iter().enumerate() {

@@ -1,15 +1,16 @@
-//! All replicas of a node, as one value. [`Store::step`] takes an input, [`Store::ready`] fills one batch for all
-//! shards that have work, [`Store::advance`] confirms that the batch is committed.
+//! The store: all replicas of a node, as one state machine. [`Store::step`] handles an input, [`Store::ready`] fills
+//! one write batch for all shards that have work, and [`Store::advance`] reports that the batch is committed. One such
+//! round is a *turn*.
 //!
-//! Locks, cuts, exports, watches, TTLs, snapshots, splits and merges are types of their own: see [`feature`]. The
-//! `drive.rs` of a folder connects its features to the raft groups and to each other.
+//! Locks, consistent snapshots, exports, watches, TTLs, raft snapshots, splits and merges each have their own type: see
+//! [`feature`]. The `drive.rs` of a directory connects its features to the raft groups and to each other.
 //!
 //! Invariants:
-//! - a shard has one replica on a store ([`lifecycle`]), and each key has one owner ([`keyspace`])
+//! - a shard has at most one replica on a store ([`lifecycle`]), and each key has at most one owner ([`keyspace`])
 //!   (asserted in `keyspace/mod.rs`);
-//! - a message is for one replica id: another replica of the same shard does not process it, but may learn from it that
-//!   it was removed (asserted in `store/turn.rs`);
-//! - each admitted request gets one answer, at the latest when role or term of its replica changes
+//! - a raft message is addressed to one replica id. Another replica of the same shard never processes the message, but
+//!   may conclude from it that it was removed (asserted in `store/turn.rs`);
+//! - each admitted request gets exactly one response, at the latest when the role or term of its replica changes
 //!   (asserted in `store/invariants.rs`, asserted in `driver/mailbox.rs`).
 
 mod activity;
@@ -83,7 +84,7 @@ use crate::{
     types::{ClusterVersion, Fact, Incarnation, Instant, ReplicaId, Rng, ShardId, ShardRoute, Stale, StoreId},
 };
 
-/// All replicas of a node.
+/// The state machine that holds all shard replicas of a node. A driver feeds it inputs and commits its write batches.
 pub struct Store {
     id: StoreId,
     incarnation: Incarnation,
@@ -93,35 +94,35 @@ pub struct Store {
     keys: KeySpace,
     features: Features,
     throttle: Throttle,
-    /// By shard: the lowest replica id that may still be created here.
+    /// For each shard whose replica was destroyed here, the lowest replica id that may still be created.
     tombstones: BTreeMap<ShardId, ReplicaId>,
-    /// Whether a range deletion or a sweep was applied in this turn.
+    /// Whether a range deletion, or a sweep of its rows, was applied, so that the next sweep should be proposed.
     is_sweep_due: bool,
-    /// Replicas whose leader may have to finish a merge or a deletion.
+    /// Shards whose leader may still have to finish a merge or a range deletion.
     unsettled: BTreeSet<ShardId>,
     recoveries: Recoveries,
-    /// The first forked log among the replicas.
+    /// Evidence of the first diverged raft log that any replica has detected.
     fork: Option<Fork>,
-    /// Orders for replicas, which the next turn writes.
+    /// Replicas that the next turn creates on disk.
     creations: Vec<lifecycle::PendingCreation>,
     early_messages: early::EarlyMessages,
-    /// Shards whose group may have work.
+    /// Shards whose raft group may have work in the next turn.
     dirty: BTreeSet<ShardId>,
     turns: Turns,
     confirmations: confirm::Confirmations,
     copying: Copying,
-    /// See [`Store::omit_proofs`].
+    /// Whether to emit a trace event for each request, which only the simulator needs. See [`Store::omit_proofs`].
     has_observer: bool,
     readers: Readers,
     waiting: WaitingRequests,
     tokens: Tokens,
-    /// The newest version of the cluster that a request has needed.
+    /// The highest cluster version that any request has required so far.
     newest_used: ClusterVersion,
-    /// The version of the cluster, see [`Store::learn_version`].
+    /// The highest cluster version that this store has seen. See [`Store::learn_version`].
     cluster_version: ClusterVersion,
-    /// Bytes that reads have found in this turn.
+    /// Bytes of read results produced in this turn, counted against [`StoreConfig::answers_bytes_max`].
     answered_bytes: u64,
-    /// Messages and facts since the last turn, in the order in which they arose.
+    /// Messages and trace events produced since the last turn, in order.
     out: StoreReady,
     now: Instant,
     due: heartbeat::Due,
@@ -134,7 +135,7 @@ pub struct Store {
 }
 
 impl Store {
-    /// Opens all replicas in `view`.
+    /// Opens the store, and all replicas that are persisted in `view`.
     pub fn open(
         id: StoreId,
         incarnation: Incarnation,
@@ -193,31 +194,35 @@ impl Store {
         Ok(store)
     }
 
-    /// This store.
+    /// Returns the id of this store.
     pub fn id(&self) -> StoreId {
         self.id
     }
 
-    /// The forked log of a replica, if one was found. The node must exit, since others may have forked unnoticed.
+    /// Returns the evidence of a diverged raft log, if a replica has detected one. The node must then exit, because the
+    /// logs of other replicas may have diverged unnoticed.
     pub fn fork(&self) -> Option<Fork> {
         self.fork
     }
 
-    /// The cluster has had this version. It never falls, though a new leader of Prophet may name an older one.
+    /// Records that the cluster has reached `version`. The recorded version never decreases, even if a new Prophet
+    /// leader reports an older one.
     pub fn learn_version(&mut self, version: ClusterVersion) {
         self.cluster_version = self.cluster_version.max(version);
     }
 
-    /// No simulator checks the facts of this store, so it need not report those of each request.
+    /// Disables the per-request trace events. Call this when no simulator checks the trace of this store.
     pub fn omit_proofs(&mut self) {
         self.has_observer = false;
     }
 
+    /// Emits a trace event for a message or an order that was not processed because it is stale or premature.
     fn note_stale(&mut self, shard: ShardId, what: Stale) {
         self.out.facts.push(Fact::Stale { shard, what });
     }
 
-    /// Runs `work` on the group of `shard`. `None` if there is none, or if it failed and is quarantined now.
+    /// Runs `work` on the raft group of `shard`. Returns `None` if there is no such group, or if `work` panics, in
+    /// which case the replica is quarantined.
     fn with_group<T>(&mut self, shard: ShardId, work: impl FnOnce(&mut Group<KvMachine>) -> T) -> Option<T> {
         let group = self.replicas.group_mut(shard)?;
         match contained(|| work(group)) {
@@ -229,13 +234,14 @@ impl Store {
         }
     }
 
-    /// Makes the replica of `shard` a witness, which votes and applies nothing. To be called before the first turn.
+    /// Turns the replica of `shard` into a witness, which votes but applies no entries. Must be called before the first
+    /// turn.
     pub fn make_witness(&mut self, shard: ShardId) {
         self.with_group(shard, Group::become_witness);
     }
 
-    /// Runs `work` on each active group, and quarantines those that fail. `work` returns whether the group needs a
-    /// turn.
+    /// Runs `work` on each active raft group, and quarantines the replicas on which it panics. `work` returns whether
+    /// the group needs a turn.
     fn with_each_active_group(&mut self, mut work: impl FnMut(&mut Group<KvMachine>) -> bool) {
         let mut broken = Vec::new();
         for (shard, open) in self.replicas.all_active() {
@@ -251,12 +257,13 @@ impl Store {
         self.quarantine_all(broken);
     }
 
-    /// Proposes a command of the store's own. Gives the token of its outcome; `None` if it is refused.
+    /// Proposes an internal command of the store. Returns the token that will identify the outcome, or `None` if the
+    /// raft group rejects the proposal.
     fn propose(&mut self, shard: ShardId, command: &Command, proposer: Proposer) -> Option<u64> {
         self.try_propose(shard, command, proposer).ok()
     }
 
-    /// As [`Self::propose`], with the reason for a refusal.
+    /// Proposes an internal command like [`Self::propose`], but returns the reason if the proposal is rejected.
     fn try_propose(&mut self, shard: ShardId, command: &Command, proposer: Proposer) -> Result<u64, Refused> {
         let token = self.tokens.issue();
         let proposed = self.with_group(shard, |group| group.propose(token, command));
@@ -266,12 +273,13 @@ impl Store {
         Ok(token)
     }
 
+    /// Schedules the raft group of `shard` for the next turn, and for the next status report.
     fn touch(&mut self, shard: ShardId) {
         self.dirty.insert(shard);
         self.status.touch(shard);
     }
 
-    /// The status of all replicas, for the router and for administrators.
+    /// Returns the status of all replicas, for the router and for administrators.
     pub fn status(&self) -> StoreStatus {
         StoreStatus {
             store: self.id,
@@ -280,11 +288,12 @@ impl Store {
         }
     }
 
-    /// Compares each replica's sums with its rows, and gives the shards where they differ. For tests and the simulator.
+    /// Recomputes the stats of each replica from its rows, and returns the shards whose stored stats differ. Only tests
+    /// and the simulator call this.
     pub fn recount(&self, view: &View) -> Result<Vec<ShardId>, EngineError> {
         let mut wrong = Vec::new();
         for (id, group) in self.replicas.groups().filter(|(id, _)| !self.replicas.is(*id, State::Installing)) {
-            // The machine in memory may be ahead of the view, so its row is read from the same view as the rows.
+            // The in-memory state machine may be ahead of the view, so read the stats from the same view as the rows.
             let Some(row) = GroupRow::read(view, id)?.filter(GroupRow::is_initialised) else { continue };
             let machine = KvMachine::decode(&row.machine)?;
             invariant!(machine.shard().id == id, "{id} has the row of another shard");
@@ -296,7 +305,7 @@ impl Store {
     }
 }
 
-/// The shard's route as this replica knows it.
+/// Returns the shard's descriptor, leader and term as known to `group`, or `None` if the replica has no data yet.
 fn route(group: &Group<KvMachine>) -> Option<ShardRoute> {
     let shard = group.machine()?.shard().clone();
     let (leader, term) = group.routed_leadership();

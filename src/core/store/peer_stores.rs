@@ -1,9 +1,9 @@
-//! Stores watch each other, so that their quiet groups need no heartbeats.
+//! Store-level liveness: stores monitor each other, so that quiesced raft groups need no heartbeats.
 //!
-//! A store sends "alive" to each store with which it shares a shard, as often as a leader sends heartbeats. A store
-//! that is silent for an election time-out counts as lost. Then the quiet groups wake whose leader is on one of the two
-//! stores, and followers of a lost leader campaign at once. When the store returns, all groups of both wake, since it
-//! may lack entries.
+//! A store sends an "alive" message to every store with which it shares a shard, at the raft heartbeat interval. A
+//! store that is silent for an election timeout is considered lost. The quiesced groups whose leader is on either store
+//! then wake up, and followers of a lost leader campaign immediately. When the store returns, all groups that the two
+//! stores share wake up, because the returning store may have missed entries.
 
 use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
@@ -16,30 +16,31 @@ use crate::{
     wire::StoreInfo,
 };
 
-/// The set of peer stores is computed this many times in an election time-out.
+/// How many times per election timeout the set of peer stores is recomputed.
 const LOOK_UPS: u64 = 2;
 
-/// The stores with which this one shares shards.
+/// Tracks the liveness of the stores that share a shard with this one.
 #[derive(Default)]
 pub(super) struct PeerStores {
-    /// Ticks of this store.
+    /// The number of ticks since this store started.
     pub ticks: u64,
     neighbours: BTreeSet<StoreId>,
-    /// Stores that have sent "alive" since this one did.
+    /// Stores that have sent an "alive" message since this store last sent its own.
     callers: BTreeSet<StoreId>,
-    /// Stores that got this one's wall clock since the last tick.
+    /// Stores that were sent this node's wall clock since the last tick.
     told_in_tick: BTreeSet<StoreId>,
     heard_at: BTreeMap<StoreId, u64>,
-    /// New neighbours from which no message has come yet.
+    /// New peer stores from which no message has arrived yet.
     unheard: BTreeSet<StoreId>,
-    /// Stores that have been silent for an election time-out.
+    /// Peer stores that have been silent for an election timeout.
     pub lost: BTreeSet<StoreId>,
-    /// Stores with the names of their nodes, for logs.
+    /// The node name of each store, for log messages.
     names: BTreeMap<StoreId, String>,
 }
 
 impl PeerStores {
-    /// Each of the stores, with whether it is heard. A new neighbour is left out until that is known.
+    /// Returns each peer store, and whether messages from it are arriving. A new peer is omitted until it has either
+    /// sent a message or timed out.
     pub fn heard(&self) -> Vec<(StoreId, bool)> {
         planted!(TrustUntriedLink, {
             return self.neighbours().map(|store| (store, !self.lost.contains(&store))).collect();
@@ -48,7 +49,7 @@ impl PeerStores {
         known.map(|store| (*store, !self.lost.contains(store))).collect()
     }
 
-    /// The stores with which this one shares shards.
+    /// Returns the stores that share a shard with this one.
     pub fn neighbours(&self) -> impl Iterator<Item = StoreId> {
         self.neighbours.iter().copied()
     }
@@ -59,12 +60,12 @@ impl PeerStores {
 }
 
 impl Store {
-    /// Takes the names of the stores' nodes, for logs.
+    /// Records the node names of `stores`, for use in log messages.
     pub fn learn_names<'a>(&mut self, stores: impl IntoIterator<Item = &'a StoreInfo>) {
         self.peers.names.extend(stores.into_iter().map(|store| (store.id, store.full_name())));
     }
 
-    /// A message of that store arrived.
+    /// Records that a message from `store` arrived. If that store was considered lost, wakes the groups shared with it.
     pub(super) fn hear_store(&mut self, store: StoreId) {
         self.peers.heard_at.insert(store, self.peers.ticks);
         self.peers.unheard.remove(&store);
@@ -74,7 +75,7 @@ impl Store {
         }
     }
 
-    /// Sends "alive" to the peer stores, and looks for silent ones.
+    /// Sends "alive" messages to the peer stores when due, and detects the peers that have gone silent.
     pub(super) fn tick_peer_stores(&mut self) {
         self.peers.ticks += 1;
         self.peers.told_in_tick.clear();
@@ -83,7 +84,7 @@ impl Store {
             self.look_up_neighbours();
         }
         if ticks.is_multiple_of(self.config.group.heartbeat_ticks as u64) {
-            // A replica without data does not know its peers, but they know it.
+            // A replica without data does not know its peers, so also reply to the stores that contacted this one.
             let lacks_peers = self.replicas.awaits_data();
             let callers =
                 self.peers.callers.iter().filter(|store| lacks_peers && !self.peers.neighbours.contains(store));
@@ -111,7 +112,7 @@ impl Store {
         self.features.ttls.wall_clocks.of_store(self.id, self.now).filter(|_| may_send)
     }
 
-    /// Sends "alive" with the wall clock to `store` ahead of time, at most once between two ticks.
+    /// Sends `store` an extra "alive" message that carries the wall clock, at most once per tick.
     pub(super) fn send_wall_clock(&mut self, store: StoreId) {
         if self.own_wall_clock().is_some() && self.peers.told_in_tick.insert(store) {
             self.out.send_before_commit.push(self.alive_message(store));
@@ -136,7 +137,8 @@ impl Store {
         self.peers.neighbours = neighbours;
     }
 
-    /// A connection to that store broke. Leaders probe their followers there instead of streaming entries to them.
+    /// Handles a broken connection to `store`. Leaders switch their followers on that store from replicating to
+    /// probing.
     pub(super) fn unreachable(&mut self, store: StoreId) {
         self.with_each_active_group(|group| {
             let is_woken = wake(group, store, Why::Unreachable);
@@ -148,16 +150,17 @@ impl Store {
         });
     }
 
-    /// Nothing listens at the address of that store. Voters whose leader was there ask for votes at once, instead of
-    /// after an election time-out.
+    /// Handles the news that nothing listens at the address of `store`. Voters whose leader was there campaign
+    /// immediately, instead of waiting for an election timeout.
     pub(super) fn gone(&mut self, store: StoreId) {
-        // Its last messages may have arrived after the connection to it broke, and made it seem reachable again.
+        // Mark the store unreachable again: its last messages may have arrived after the connection broke, and made it
+        // look reachable.
         self.unreachable(store);
         self.with_each_active_group(|group| group.leader_is_gone(store));
     }
 
-    /// A leader of this store gave up because it was answered too late. The quiet leaders check whether they are
-    /// answered in time.
+    /// Makes all quiesced leaders verify that a quorum still responds in time. Called after another leader on this
+    /// store stepped down because its quorum responded too slowly.
     pub(super) fn check_leaderships(&mut self) {
         self.with_each_active_group(|group| {
             let must_check = group.is_quiet() && group.leads();
@@ -168,7 +171,7 @@ impl Store {
         });
     }
 
-    /// That store runs, but its replicas of these shards are out of service.
+    /// Handles an "alive" message from `store`. `without` lists the shards whose replica on that store is quarantined.
     pub(super) fn hear_alive(&mut self, store: StoreId, without: Vec<ShardId>, wall_clock: Option<u64>) {
         self.hear_store(store);
         if let Some(unix_millis) = wall_clock {
@@ -183,26 +186,29 @@ impl Store {
     }
 }
 
-/// The reason to wake a quiet group with a replica on another store.
+/// The event at a peer store for which a quiesced raft group is woken.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Why {
-    /// That store is silent, or its replica is out of service.
+    /// The peer store is silent, or its replica is quarantined.
     Lost,
-    /// A connection to that store broke.
+    /// The connection to the peer store broke.
     Unreachable,
-    /// That store was lost and has returned.
+    /// The peer store was considered lost, and is responding again.
     Back,
 }
 
-/// Wakes a quiet group for a change of another store. Says whether it did. If the replica there led and its store is
-/// lost, this one campaigns. If neither of the two leads, the leader must see to it: two followers that miss each other
-/// would hear nothing of their quiet leader, and elect another one. Only the return of a store wakes all, since a
-/// follower may be the only one to notice it.
+/// Wakes a quiesced group if the event at `store` affects it, and returns whether it did.
+///
+/// If the leader was on `store` and is lost, the local replica campaigns. If neither replica is the leader, the group
+/// stays quiesced and leaves the matter to the leader: two followers that lost contact with each other would otherwise
+/// wake, get no heartbeat from their quiesced leader, and elect a new one. Only the return of a store wakes every
+/// replica, since a follower may be the only one to notice it.
 fn wake(group: &mut Group<KvMachine>, store: StoreId, why: Why) -> bool {
     let peer = group.machine().and_then(|machine| machine.shard().peer_on(store));
     let Some(peer) = peer.copied() else { return false };
     let is_leader = group.leadership().0 == peer.replica;
-    // A request may have woken this follower a moment ago, and it has counted only since then.
+    // Campaign even if the group is awake. A request may have woken it just now, so that its election timer has barely
+    // started.
     if is_leader && why == Why::Lost {
         group.wake_to_campaign();
         return true;

@@ -1,12 +1,13 @@
-//! A view that outlives its turn, for an outgoing snapshot, an export or a cut. It keeps the data file from reusing
-//! pages, and flushed rows in memory, so its holder gives it up after a timeout.
+//! An engine view that is held across turns, for an outgoing raft snapshot, an export or a consistent snapshot. A
+//! pinned view stops the data file from reusing pages and keeps flushed rows in memory, so its holder releases it after
+//! a timeout.
 
 use crate::engine::View;
 
-/// Ticks for which a view may be pinned, half an hour by default.
+/// The maximum age of a pinned view in ticks. This is half an hour with the default tick length.
 const TICKS_MAX: u64 = 18_000;
 
-/// A view with its age.
+/// An engine view that is held across turns, with its age and idle time in ticks.
 pub struct PinnedView {
     view: View,
     ticks: u64,
@@ -32,12 +33,12 @@ impl PinnedView {
         self.idle_ticks = 0;
     }
 
-    /// Ticks since the view was pinned or marked as used.
+    /// Returns the ticks since the view was pinned or last marked as used.
     pub fn idle_ticks(&self) -> u64 {
         self.idle_ticks
     }
 
-    /// Whether the view has reached its maximum age.
+    /// Returns whether the view has reached its maximum age, and should be released.
     pub fn is_expired(&self) -> bool {
         self.ticks >= TICKS_MAX
     }

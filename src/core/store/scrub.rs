@@ -1,7 +1,8 @@
-//! Reads all rows of a store, so that damage is found while the other copies are sound. The engine lists the damaged
-//! values that it meets, and fails at a damaged page. Each replica's rows are also compared with its sums.
+//! Scrubbing: reads all rows of a store, to find corruption while the other replicas still have intact copies. The
+//! engine records the corrupt values that the scrub hits, and fails on a corrupt page. The rows of each replica are
+//! also compared with its stats.
 //!
-//! A scrub works on views and never sees the store, so its node runs it beside the driver.
+//! A scrub only needs views and has no access to the store, so the node runs it outside the driver loop.
 
 use std::collections::VecDeque;
 
@@ -16,23 +17,24 @@ use crate::{
     wire::decode,
 };
 
-/// Bytes that a row costs beside its key and value, so that a step over tiny rows is short too.
+/// The bytes charged per row in addition to its key and value, so that a step over tiny rows is short too.
 const ROW_BYTES: u64 = 64;
 
-/// A replica with data, as a view has it.
+/// The persisted metadata of a replica with data, read from a view.
 #[derive(Clone, Debug)]
 pub struct StoredReplica {
-    /// Its descriptor.
+    /// The shard descriptor.
     pub shard: Shard,
-    /// The index that it has applied.
+    /// The index of the last applied log entry.
     pub applied: u64,
-    /// The last index that its log has dropped.
+    /// The index of the last entry that was truncated from the log.
     pub truncated: u64,
     sums: Sums,
 }
 
 impl StoredReplica {
-    /// The replica of `shard`, if it has data and its own row can be decoded.
+    /// Reads the replica of `shard` from `view`. Returns `None` if it is absent, has no data, or its metadata cannot be
+    /// decoded.
     pub fn read(view: &View, shard: ShardId) -> Result<Option<StoredReplica>, EngineError> {
         let row = view.get(Table::Group, &group_key(shard))?;
         let row = row.and_then(|row| decode::<GroupRow>(&row).ok()).filter(GroupRow::is_initialised);
@@ -45,8 +47,8 @@ impl StoredReplica {
         }))
     }
 
-    /// How far this store has followed the log of `shard`, for the row of `key`. A replica that was merged into the
-    /// present owner of that key is past every index. Without any replica it is zero.
+    /// Returns the applied index of this store's replica of `shard`. Returns `u64::MAX` if the shard was merged into
+    /// the replica that now owns `key`, and zero if there is no such replica either.
     pub fn progress(view: &View, shard: ShardId, key: &[u8]) -> Result<u64, EngineError> {
         if let Some(replica) = StoredReplica::read(view, shard)? {
             return Ok(replica.applied);
@@ -55,14 +57,15 @@ impl StoredReplica {
         Ok(if is_merged { u64::MAX } else { 0 })
     }
 
-    /// The shard whose log leads this store to the row of `key` in `shard`. That is its parent while the store has
-    /// neither a replica nor a tombstone of `shard`, since the parent has yet to apply the split.
+    /// Returns the shard whose log this store must apply to obtain the row of `key` in `shard`. That is the parent of
+    /// `shard` if the store has neither a replica nor a tombstone of it, because the parent has not applied the split
+    /// yet.
     pub fn shard_to_follow(view: &View, shard: ShardId, key: &[u8]) -> Result<ShardId, EngineError> {
         let is_known = |table| view.get(table, &group_key(shard)).map(|row| row.is_some());
         if is_known(Table::Group)? || is_known(Table::Tombstone)? {
             return Ok(shard);
         }
-        // A shard has a higher id than the one that it was split off.
+        // A shard has a higher id than the parent from which it was split.
         Ok(Self::owner(view, key)?.map_or(shard, |owner| owner.min(shard)))
     }
 
@@ -72,7 +75,7 @@ impl StoredReplica {
     }
 }
 
-/// All replicas with data, by their first keys.
+/// Returns all replicas with data in `view`, ordered by start key.
 pub fn stored_replicas(view: &View) -> Result<Vec<StoredReplica>, EngineError> {
     let mut replicas = Vec::new();
     for row in view.scan(Table::Group, &[], &[])? {
@@ -82,54 +85,55 @@ pub fn stored_replicas(view: &View) -> Result<Vec<StoredReplica>, EngineError> {
     Ok(replicas)
 }
 
-/// The ranges of the snapshots that arrive or are being installed. No replica owns their rows yet, but one will serve
-/// them without having read them.
+/// Returns the key ranges of the snapshots that are being received or installed. No replica owns their rows yet, but
+/// one will later serve them without reading them first.
 pub fn arriving_ranges(view: &View) -> Result<Vec<KeyRange>, EngineError> {
     let mut ranges = Garbage::unfinished(view)?;
     for row in view.scan(Table::Install, &[], &[])? {
-        // The replica of a row that cannot be decoded is quarantined.
+        // Skip a record that cannot be decoded. Its replica is quarantined.
         ranges.extend(decode::<Installing>(&row?.1).ok().and_then(|installing| installing.head.range));
     }
     Ok(ranges)
 }
 
-/// One pass over a store.
+/// An incremental pass over all rows of a store, which checks them for corruption.
 pub struct Scrub {
-    /// The replicas before this key are read. `None` after the last one.
+    /// The key at which to resume: all replicas before it are scrubbed. `None` after the last replica.
     from: Option<Vec<u8>>,
-    /// The replicas from there on, as they were when they were listed.
+    /// A cached list of the remaining replicas. Splits, merges and moves may have made it stale.
     listed: VecDeque<Shard>,
     reading: Option<Reading>,
-    /// What is left to read of the snapshots that were under way when it began.
+    /// The unread key ranges of the snapshots that were in progress when the scrub began.
     arriving: Vec<KeyRange>,
-    /// The other tables, with the next key of the first one.
+    /// The other tables that remain to be read, and the next key to read in the first of them.
     tables: (VecDeque<Table>, Vec<u8>),
-    /// Bytes of the keys and values of all replicas when it began.
+    /// The total size of the keys and values of all replicas when the scrub began, in bytes.
     pub bytes_total: u64,
-    /// Their number.
+    /// The number of replicas when the scrub began.
     pub replicas: usize,
 }
 
-/// A replica whose rows are being read, all from one view.
+/// The scrub's progress through one replica, whose rows are all read from the same view.
 struct Reading {
     view: View,
     replica: StoredReplica,
     rest: KeyRange,
-    /// `None` if they cannot be compared: a value is damaged, or a snapshot replaces the rows.
+    /// The stats of the rows read so far. `None` if they cannot be verified, because a value is corrupt or a snapshot
+    /// is replacing the rows.
     sums: Option<Sums>,
 }
 
-/// The result of a step of a [`Scrub`].
+/// The result of one step of a [`Scrub`].
 #[derive(Debug, Default)]
 pub struct Scrubbed {
-    /// Bytes of the users' keys and values that were read.
+    /// The bytes of user keys and values that the step read.
     pub bytes: u64,
-    /// A shard whose rows do not add up to its sums.
+    /// A shard whose rows do not match its stats, if the step found one.
     pub miscounted: Option<ShardId>,
 }
 
 impl Scrub {
-    /// A pass over the replicas of `view` from the key `from` on, and over all other tables.
+    /// Creates a scrub of the replicas in `view` starting at the key `from`, followed by all other tables.
     pub fn of_store(view: &View, from: Vec<u8>) -> Result<Scrub, EngineError> {
         let tables = Table::ALL.iter().copied().filter(|table| *table != Table::Data).collect();
         let all = stored_replicas(view)?;
@@ -137,13 +141,14 @@ impl Scrub {
         Ok(Scrub { from: Some(from), tables: (tables, Vec::new()), bytes_total, replicas, ..Scrub::of_tables() })
     }
 
-    /// Adds the [`arriving_ranges`] of `view`. A snapshot that ends after the pass has left its keys would be missed
-    /// otherwise. Those that begin later write their rows anew.
+    /// Adds the [`arriving_ranges`] of `view` to the scrub. Otherwise, a snapshot that finishes after the scrub has
+    /// passed its keys would be missed. Snapshots that start later need no check, because their rows are freshly
+    /// written.
     pub fn with_arriving(self, view: &View) -> Result<Scrub, EngineError> {
         Ok(Scrub { arriving: arriving_ranges(view)?, ..self })
     }
 
-    /// A pass over a file without shards.
+    /// Creates a scrub of all tables of a file that contains no shards.
     pub fn of_tables() -> Scrub {
         Scrub {
             from: None,
@@ -156,17 +161,18 @@ impl Scrub {
         }
     }
 
-    /// Whether all is read.
+    /// Returns whether the scrub has read everything.
     pub fn is_done(&self) -> bool {
         self.from.is_none() && self.tables.0.is_empty()
     }
 
-    /// Between two replicas it holds no view, and can wait for long. Then this is the key at which it goes on.
+    /// Returns the key at which the scrub will resume, if it is between two replicas. The scrub holds no view at that
+    /// point, so it can pause for a long time.
     pub fn resting_at(&self) -> Option<&[u8]> {
         self.from.as_deref().filter(|_| self.reading.is_none())
     }
 
-    /// Reads about `bytes_max` bytes. `view` is the present state.
+    /// Reads about `bytes_max` more bytes. `view` must be a current view of the engine.
     pub fn step(&mut self, view: View, bytes_max: u64) -> Result<Scrubbed, EngineError> {
         if self.reading.is_none() {
             self.reading = self.next_replica(&view)?;
@@ -180,14 +186,15 @@ impl Scrub {
             return Ok(Scrubbed { bytes, miscounted: None });
         }
         let StoredReplica { shard, sums, .. } = reading.replica;
-        // The other tables follow the last replica at once.
+        // After the last replica, continue directly with the other tables.
         self.from = Some(shard.range.end).filter(|end| !end.is_empty());
         Ok(Scrubbed { bytes, miscounted: reading.sums.is_some_and(|found| found != sums).then_some(shard.id) })
     }
 
     fn next_replica(&mut self, view: &View) -> Result<Option<Reading>, EngineError> {
         let Some(from) = self.from.clone() else { return Ok(None) };
-        // Shards split, merge and move during a pass. The list is used only while it is right about the next key.
+        // Shards split, merge and move during a scrub, so use the cached list only if its next shard still contains
+        // `from`.
         let listed = self.listed.pop_front().map(|shard| StoredReplica::read(view, shard.id)).transpose()?.flatten();
         let mut replica = listed.filter(|replica| replica.shard.range.contains(&from));
         if replica.is_none() {
@@ -214,7 +221,7 @@ impl Scrub {
             return Ok(());
         }
         while let Some(&table) = self.tables.0.front() {
-            // The receiver of a snapshot reads its staged values soon.
+            // Skip long values. A snapshot's receiver will soon read its staged values anyway.
             for row in view.scan_glimpses(table, &self.tables.1, &[])? {
                 let (key, row) = row?;
                 if bytes_left == 0 {
@@ -230,8 +237,8 @@ impl Scrub {
     }
 }
 
-/// Reads about `bytes_left` bytes off the start of `rest`, and adds them to `found`. Gives the bytes of these rows, and
-/// whether they were the last ones.
+/// Reads about `bytes_left` bytes from the start of `rest`, advances `rest`, and adds the rows' stats to `found`.
+/// Returns the bytes read, and whether the end of the range was reached.
 fn read_rows(
     view: &View,
     rest: &mut KeyRange,

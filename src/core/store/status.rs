@@ -1,14 +1,14 @@
-//! Reports the status of replicas as changes: a store has thousands of replicas, and few change at a time.
+//! Reports the status of replicas incrementally, because a store has thousands of replicas and few change at a time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Send, StatusChange, StoreReady, lifecycle::replica::Replicas, route};
 use crate::types::{Epoch, ReplicaId, ShardId};
 
-/// Epoch, leader and term.
+/// The epoch, leader and term of a shard. A change to any of them is reported as a new route.
 type Leadership = (Epoch, ReplicaId, u64);
 
-/// The status as it was reported last.
+/// The replica status that was last reported to the node, and what may have changed since.
 #[derive(Default)]
 pub(super) struct Reported {
     leaderships: BTreeMap<ShardId, Leadership>,
@@ -17,17 +17,17 @@ pub(super) struct Reported {
 }
 
 impl Reported {
-    /// The replica of `shard` may have changed.
+    /// Marks the replica of `shard` as possibly changed, so that the next report checks it.
     pub fn touch(&mut self, shard: ShardId) {
         self.touched.insert(shard);
     }
 
-    /// A replica was quarantined, or a quarantined one was destroyed.
+    /// Records that a replica was quarantined, or that a quarantined replica was destroyed.
     pub fn quarantine_changed(&mut self) {
         self.quarantine = true;
     }
 
-    /// Sends the changes since the last call.
+    /// Sends the status changes since the last call, if there are any.
     pub fn report(&mut self, replicas: &Replicas, out: &mut StoreReady) {
         let mut change = StatusChange::default();
         for shard in std::mem::take(&mut self.touched) {

@@ -1,5 +1,5 @@
-//! Lists the write locks in a store's rows, for the preview of a recovery. It works on a view, so the node runs it beside
-//! the driver.
+//! Lists the write locks in a store's rows, for the preview of a recovery. This only needs a view, so the node runs it
+//! outside the driver loop.
 
 use super::stored_replicas;
 use crate::{
@@ -8,12 +8,12 @@ use crate::{
     wire::LockPage,
 };
 
-/// Rows that one page examines. These are the rows with a lock, a TTL or a write id.
+/// The maximum number of rows examined for one page. Only rows with a lock, a TTL or a write id are examined.
 const ROWS_MAX: usize = 16_384;
-/// Bytes of keys after which a page ends.
+/// A page ends once its keys reach this many bytes.
 const BYTES_MAX: usize = 256 << 10;
 
-/// The first keys from `from` on that a transaction has locked for a write, in all replicas of `view`.
+/// Returns a page of the keys that transactions have write-locked, starting at `from`, across all replicas in `view`.
 pub fn stored_locks(view: &View, from: &[u8]) -> Result<LockPage, EngineError> {
     let replicas = stored_replicas(view)?;
     let flagged = view.flagged_keys(from, &[], ROWS_MAX)?;
@@ -23,7 +23,7 @@ pub fn stored_locks(view: &View, from: &[u8]) -> Result<LockPage, EngineError> {
         if bytes >= BYTES_MAX {
             return Ok(LockPage { locks, next: Some(key.into()) });
         }
-        // The rows of a removed replica keep their locks until they are erased.
+        // Skip keys outside all replicas: the rows of a removed replica keep their locks until they are deleted.
         if let Some(head) = Head::read(view, &key)?
             && let Some((owner, _)) = head.row.writer()
             && replicas.iter().any(|replica| replica.shard.range.contains(&key))

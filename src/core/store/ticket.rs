@@ -1,6 +1,6 @@
-//! The name of a request between a store and its node.
+//! The id by which a store and its node refer to a pending request.
 
-/// Names the sender of a request, whom `node::driver::mailbox` knows. A raft group knows the request by a token, and
-/// `store::requests::waiting` finds the ticket for it.
+/// Identifies a pending request, so that `node::driver::mailbox` can route the response to its sender. Raft groups
+/// identify the request by a token instead, which `store::requests::waiting` maps to the ticket.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash)]
 pub struct Ticket(pub u64);

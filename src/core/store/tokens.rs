@@ -1,11 +1,11 @@
-//! Tokens name the proposals and reads that wait in raft groups. [`super::requests::waiting`] keeps the requests of
-//! clients by their tokens. The store's own proposals are listed here, so that each outcome goes to one feature.
+//! Tokens identify the proposals and reads that are pending in raft groups. [`super::requests::waiting`] maps tokens to
+//! client requests. This module tracks the store's internal proposals, so that each outcome reaches the right feature.
 
 use std::collections::BTreeMap;
 
 use crate::types::ShardId;
 
-/// The feature that waits for the outcome of a proposal.
+/// The feature that made an internal proposal and is waiting for its outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Proposer {
     Expiry,
@@ -16,7 +16,7 @@ pub enum Proposer {
     Sweep,
 }
 
-/// The tokens of a store. Each is issued once.
+/// Issues unique tokens for proposals and reads, and tracks which feature made each internal proposal.
 pub struct Tokens {
     last: u64,
     proposers: BTreeMap<u64, (ShardId, Proposer)>,
@@ -39,29 +39,29 @@ impl Tokens {
         self.last
     }
 
-    /// The group of `shard` has taken a proposal under `token`.
+    /// Records that the raft group of `shard` accepted a proposal from `proposer` under `token`.
     pub fn assign(&mut self, token: u64, shard: ShardId, proposer: Proposer) {
         assert!(token <= self.last, "{shard}: token {token} was not issued");
         let before = self.proposers.insert(token, (shard, proposer));
         assert!(before.is_none(), "{shard}: token {token} is used twice");
     }
 
-    /// The proposal with this token has its outcome.
+    /// Removes the proposal with `token` once its outcome is known, and returns its shard and proposer.
     pub fn take(&mut self, token: u64) -> Option<(ShardId, Proposer)> {
         self.proposers.remove(&token)
     }
 
-    /// The shard of each pending proposal of `proposer`.
+    /// Returns the shard of each pending proposal of `proposer`.
     pub fn pending(&self, proposer: Proposer) -> impl Iterator<Item = ShardId> {
         self.proposers.values().filter(move |(_, own)| *own == proposer).map(|(shard, _)| *shard)
     }
 
-    /// The shard of each pending proposal.
+    /// Returns the shard of each pending internal proposal.
     pub fn shards(&self) -> impl Iterator<Item = ShardId> {
         self.proposers.values().map(|(shard, _)| *shard)
     }
 
-    /// The group of `shard` is gone, and reports no more outcomes.
+    /// Drops the pending proposals of `shard`, whose raft group is gone and will report no more outcomes.
     pub fn forget(&mut self, shard: ShardId) {
         self.proposers.retain(|_, (own, _)| *own != shard);
     }

@@ -1,4 +1,5 @@
-//! The three verbs of a store: step, ready and advance. A turn fills one batch for all shards that have work.
+//! The main loop interface of a store: `step`, `ready` and `advance`. Each turn fills one write batch for all shards
+//! that have work.
 
 use std::collections::VecDeque;
 
@@ -27,30 +28,33 @@ use crate::{
     wire::RaftMessage,
 };
 
-/// Bytes of old log entries that a turn reads for followers that lag, in all shards together.
+/// The maximum bytes of old log entries that one turn reads for lagging followers, across all shards.
 const LOG_BYTES_READ: Threshold<u64> = threshold!("turn-log-bytes", 2 << 20);
-/// Bytes of old rows that a turn reads to apply entries, in all shards together. The batch may get a copy of each.
+/// The maximum bytes of existing rows that one turn reads to apply entries, across all shards. This also bounds the
+/// batch, which may receive a copy of each row.
 const ROW_BYTES_READ: Threshold<u64> = threshold!("turn-row-bytes", 2 << 20);
-/// Where `raft.batch-bytes-max` asks for short turns, they read the bytes of so many entries.
+/// A turn reads at most this many times `raft.batch-bytes-max` of existing rows, so a small setting keeps turns short.
 const ROW_BYTES_ENTRIES: u64 = 64;
 
-/// The state that passes from one phase of a turn to another, or to the next turn.
+/// State that is carried between the phases of a turn, and from one turn to the next.
 #[derive(Default)]
 pub(super) struct Turns {
-    /// Shards whose group has output in the batch under way. Empty from `advance` to the next `ready`.
+    /// Shards whose raft group wrote to the current batch. Empty between `advance` and the next `ready`.
     turned: Vec<ShardId>,
-    /// Shards whose group had output in the last committed batch.
+    /// Shards whose raft group wrote to the last committed batch.
     last_turned: Vec<ShardId>,
-    /// Entries of leaders that are not durable here yet: their batch and shard, and term and index of the last one.
+    /// Entries that local leaders have appended but that are not durable yet. Each item holds the batch number, the
+    /// shard, and the term and index of the last entry.
     unsynced: VecDeque<(u64, ShardId, (u64, u64))>,
-    /// Bytes of old rows that this turn may still read to apply entries.
+    /// The remaining bytes of existing rows that this turn may read to apply entries.
     row_bytes_left: u64,
-    /// The shard that used up the last turn's bytes of old rows. The shards after it go first, so that none starves.
+    /// The shard that exhausted the row read budget in the last turn. The next turn starts with the shards after it, so
+    /// that no shard starves.
     used_up_by: Option<ShardId>,
 }
 
 impl Store {
-    /// Takes an input. It never blocks and never reads the disk.
+    /// Handles one input. Never blocks and never reads the disk.
     pub fn step(&mut self, now: Instant, input: Input) {
         self.now = now;
         match input {
@@ -114,7 +118,8 @@ impl Store {
         }
     }
 
-    /// Passes a message to its replica. A message for another replica id may create or remove one instead.
+    /// Passes a raft message to its replica. A message for a replica id that is not on this store may instead create
+    /// that replica, or remove an outdated one.
     fn step_raft(&mut self, message: RaftMessage) {
         let Ok(inner) = Message::parse_from_carllerche_bytes(&message.message) else { return };
         let is_append = inner.get_msg_type() == MessageType::MsgAppend;
@@ -124,7 +129,8 @@ impl Store {
         self.step_decoded(message, inner);
     }
 
-    /// As [`Self::step_raft`], for an append that has waited for a flush.
+    /// Passes an append to its replica after it was throttled to wait for a flush. Unlike [`Self::step_raft`], this
+    /// does not throttle it again.
     pub(super) fn step_throttled(&mut self, message: RaftMessage) {
         let inner = Message::parse_from_carllerche_bytes(&message.message).expect("it was decoded when it came");
         self.step_decoded(message, inner);
@@ -133,19 +139,20 @@ impl Store {
     #[inline]
     fn step_decoded(&mut self, message: RaftMessage, mut inner: Message) {
         let shard = message.shard;
-        // raft's snapshot message travels as the head of each chunk, and the group gets it when all rows are in place.
+        // Ignore a bare `MsgSnapshot`. That message travels in the header of each chunk, and the group receives it only
+        // once all rows are installed.
         let is_snapshot = inner.get_msg_type() == MessageType::MsgSnapshot;
         if !self.admit_message(&message) || self.replicas.is(shard, State::Installing) || is_snapshot {
             return;
         }
-        // The leader sends it again.
+        // Dropping entries on a full disk is safe, because the leader resends them.
         if self.must_drop(&inner) {
             probe!(Commits, "a follower on a full disk drops entries");
             self.note_dropped_entry(shard);
             return;
         }
         if inner.get_msg_type() == MessageType::MsgRequestVote && self.features.ttls.has_clock(shard) {
-            // The winner may need the wall clocks of its voters before it serves.
+            // If the candidate wins, it may need the wall clocks of its voters before it can serve requests.
             self.send_wall_clock(message.from.store);
         }
         self.features.absorptions.hear(&message);
@@ -160,13 +167,13 @@ impl Store {
             group.has_work()
         });
         self.fork = self.fork.or(fork);
-        // A turn also looks for keys that have expired.
+        // A shard with TTLs needs a turn even without raft work, to check for expired keys.
         if has_work == Some(true) || self.features.ttls.has_clock(shard) {
             self.dirty.insert(shard);
         }
     }
 
-    /// Whether [`Self::ready`] would have something to do.
+    /// Returns whether a call to [`Self::ready`] would have any work to do.
     pub fn has_work(&self) -> bool {
         !self.dirty.is_empty()
             || !self.confirmations.is_empty()
@@ -188,7 +195,7 @@ impl Store {
             || !self.out.is_empty()
     }
 
-    /// Whether a leader of the last turn has entries that a majority has not acknowledged yet.
+    /// Returns whether any leader that took part in the last turn has entries that a quorum has not acknowledged yet.
     pub fn awaits_followers(&self) -> bool {
         self.turns
             .last_turned
@@ -197,8 +204,8 @@ impl Store {
             .any(|group| group.awaits_followers())
     }
 
-    /// Fills `batch`, and gives the messages. The batch must be committed and [`Self::advance`] called before the next
-    /// input.
+    /// Runs one turn: fills `batch` and returns the messages to send. The caller must commit the batch and call
+    /// [`Self::advance`] before the next input.
     pub fn ready(&mut self, batch: &mut Batch) -> Result<StoreReady, EngineError> {
         assert!(self.turns.turned.is_empty(), "ready before advance");
         self.check_readers()?;
@@ -211,14 +218,15 @@ impl Store {
     fn run_phases(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
         self.answered_bytes = 0;
 
-        // 1. Replicas. They are opened from the view, so the last batch's come before this batch creates more.
+        // 1. Open and create replicas. A replica is opened from the view, so open those that the last batch created
+        //    before this batch creates more.
         self.open_created(batch.view())?;
         let view = batch.view().clone();
         self.write_creations(batch)?;
 
-        // 2. Features that compare the view with the machines in memory, or propose. View and machines agree only
-        // until a group applies entries in phase 4, which also appends these proposals. Cuts go first: a shard with a
-        // pending proposal cannot be part of a cut.
+        // 2. Run the features that propose commands, or compare the view with the in-memory state machines. The view
+        //    and the state machines agree only until phase 4 applies entries; that phase also appends these proposals.
+        //    Consistent snapshots run first, because a shard with a pending proposal cannot join one.
         self.work_on_cuts(&view)?;
         if !self.features.cuts.is_paused() {
             self.work_on_locks(&view)?;
@@ -229,11 +237,11 @@ impl Store {
             self.follow_order(order);
         }
         self.work_on_ttls(&view)?;
-        // Expired keys have fenced the reads by now, so no read index is handed out ahead of an overdue removal.
+        // Confirm reads only after expired keys have fenced them, so that no read index precedes an overdue removal.
         self.confirm();
 
-        // 3. Rows that groups wait for. A finished installation and a granted claim each need their group's turn in
-        // this same batch.
+        // 3. Prepare the rows that raft groups are waiting for. When a snapshot finishes installing, or a merge is
+        //    granted its keys, the group must run in this same batch.
         self.copy(batch, Store::work_on_receiving)?;
         let mut installed = Vec::new();
         self.copy(batch, |store, batch| {
@@ -242,7 +250,7 @@ impl Store {
         })?;
         self.work_on_claims(batch)?;
 
-        // 4. The raft groups append and apply entries, and answer requests.
+        // 4. Run the raft groups, which append and apply entries and respond to requests.
         let read_bytes_max = LOG_BYTES_READ.get() / self.dirty.len().max(1) as u64;
         self.turns.row_bytes_left =
             ROW_BYTES_READ.get().min(ROW_BYTES_ENTRIES * self.config.group.batch_bytes_max.max(1));
@@ -255,8 +263,8 @@ impl Store {
             self.turn(shard, read_bytes_max, batch)?;
         }
 
-        // 5. Transfers. Phase 4 has announced new snapshots, and its reads had the first share of the memory for
-        // answers.
+        // 5. Send raft snapshots and exports. This follows phase 4, which starts new snapshots, and whose reads have
+        //    priority for the response memory.
         let broken = self.features.sending.work(&self.config, &mut self.readers, &mut self.out)?;
         self.quarantine_all(broken);
         while self.may_read_page()
@@ -266,19 +274,21 @@ impl Store {
             let page = self.features.exports.begin_page(export, pinned, &context!(self));
             self.read_page(page.shard(), || Done::ExportPage(page.read()))?;
         }
-        // A reservation ends only now that raft has taken the snapshot, and the replica holds the keys.
+        // Release a snapshot's key reservation only here, once raft has accepted the snapshot and the replica owns the
+        // keys.
         self.acknowledge_installed(installed, batch);
 
-        // 6. Removals. They follow the groups, which would otherwise write rows of an erased replica. A recovery takes
-        // its rows before they can become garbage.
-        // A recovery counts rows only if it divides a shard, and a shard that has lost its majority serves nothing.
+        // 6. Remove replicas and rows. This follows the raft groups, which would otherwise write rows of an erased
+        //    replica. Recoveries run first, to take over their rows before those can become garbage. A recovery may
+        //    block on the disk: it counts rows only if it divides a shard, and a shard without a quorum serves nothing
+        //    anyway.
         Patience::Waits.run(|| self.work_on_recoveries(batch))?;
         self.destroy_removed(batch)?;
         self.drop_served_keys(batch);
         self.copy(batch, |store, batch| store.sweep_garbage(batch).map(|()| Commit::Deferred))?;
 
-        // 7. Reports on all of the above. Confirmations follow the appends, so that a follower has the entries up to
-        // its read index.
+        // 7. Report the results of the earlier phases. Read confirmations are sent after the appends, so that a
+        //    follower already has the entries up to its read index.
         let sources = Sources::new(&self.replicas, &self.features.histories, self.tokens.last());
         self.features.polls.work(&sources, &mut self.out);
         self.send_confirmations();
@@ -286,7 +296,8 @@ impl Store {
         Ok(())
     }
 
-    /// A read meets a damaged page as well as an entry does, so each error of the turn names the shard.
+    /// Runs the raft group of `shard`, and tags a corrupt page error with that shard. The tag covers the whole run,
+    /// because serving a read can hit a corrupt page just as applying an entry can.
     fn turn(&mut self, shard: ShardId, read_bytes_max: u64, batch: &mut Batch) -> Result<(), EngineError> {
         self.run_group(shard, read_bytes_max, batch).map_err(|error| damage::blame(error, shard))
     }
@@ -306,7 +317,7 @@ impl Store {
         if self.readers.is_enabled() {
             group.put_off_cold_entries();
         }
-        // The changes of a group that fails are left out.
+        // Write into a separate part of the batch, so that the changes can be discarded if the group fails.
         batch.begin_part();
         let ready = contained_rows(|| group.has_work().then(|| group.ready(batch)).transpose())?;
         batch.end_part(ready.is_ok());
@@ -351,6 +362,7 @@ impl Store {
         Ok(())
     }
 
+    /// Processes the output of the raft group of `shard`: messages, confirmed reads, proposal outcomes and events.
     fn collect(
         &mut self,
         shard: ShardId,
@@ -374,8 +386,8 @@ impl Store {
             let answer = self.answer_refused_read(token);
             self.out.send_before_commit.extend(answer);
         }
-        // A majority has these entries on disk, so the answers may leave before this node has saved the applied rows.
-        // If the shard itself changes, the answers wait: the next request may depend on the new replicas.
+        // These entries are durable on a quorum, so responses may be sent before this node persists the applied rows.
+        // If the shard itself changed, respond only after the commit: the next request may depend on the new replicas.
         for (token, outcome) in ready.outcomes {
             let answer = self.answer_outcome(token, outcome);
             match ready.events.is_empty() {
@@ -387,7 +399,8 @@ impl Store {
         self.features.ttls.begin_walk(shard, &context!(self));
         self.features.locks.check_lines(shard, &mut context!(self));
         ready.events.into_iter().try_for_each(|event| self.event(shard, event, batch))?;
-        // These may quarantine the replica. The output of its turn is in the batch and stays valid.
+        // Do these steps last, because they may quarantine the replica. The group's output is already in the batch and
+        // stays valid.
         for snapshot in snapshots {
             if let Err(to) = self.features.sending.begin(snapshot, batch.view(), &mut context!(self)) {
                 self.end_snapshot(to, false);
@@ -397,8 +410,10 @@ impl Store {
         Ok(())
     }
 
-    /// Answers confirmed reads. Gives the reason if a row is damaged. If the replica `is_as_in_view`, having applied
-    /// nothing in this batch, its row need not be decoded.
+    /// Serves reads whose read index is confirmed. Returns the error message if a row is corrupt.
+    ///
+    /// `is_as_in_view` means that the replica has applied nothing in this batch, so its metadata need not be decoded
+    /// from the view.
     fn answer_reads(
         &mut self,
         shard: ShardId,
@@ -417,7 +432,8 @@ impl Store {
         Ok(damage)
     }
 
-    /// An applied command concerns the store itself. The change goes into the same batch.
+    /// Handles an applied command that affects the store itself, such as a split, a merge or a membership change. The
+    /// resulting writes go into the same batch.
     fn event(&mut self, id: ShardId, event: Event, batch: &mut Batch) -> Result<(), EngineError> {
         match event {
             Event::DescriptorChanged { shard, removed } => {
@@ -442,7 +458,8 @@ impl Store {
         }
     }
 
-    /// The batch of the last [`Self::ready`] is committed. Gives messages that may leave now.
+    /// Notifies the store that the batch of the last [`Self::ready`] is committed. Returns the messages that were
+    /// waiting for that commit.
     pub fn advance(&mut self) -> Vec<Send> {
         let mut sends = Vec::new();
         let turned = std::mem::take(&mut self.turns.turned);
@@ -461,8 +478,11 @@ impl Store {
         sends
     }
 
-    /// As [`Self::advance`], for a batch that [need not be waited for](Batch::must_wait), and that has this number.
-    /// Views show it, but it is not durable before [`Self::synced`]. Until then the messages wait that must follow it.
+    /// Advances like [`Self::advance`], for a batch whose sync the driver [need not wait for](Batch::must_wait).
+    /// `batch` is the batch's number.
+    ///
+    /// The batch is visible in views, but is not durable until [`Self::synced`]. The caller must hold back the messages
+    /// that depend on the commit until then.
     pub fn advance_staged(&mut self, batch: u64) -> Vec<Send> {
         for &shard in &self.turns.turned {
             let own_entries = self.replicas.group_mut(shard).and_then(Group::stage);
@@ -471,7 +491,7 @@ impl Store {
         self.advance()
     }
 
-    /// All batches up to this one are durable.
+    /// Notifies the store that all batches up to and including number `batch` are durable.
     pub fn synced(&mut self, batch: u64) {
         while let Some((_, shard, last)) = self.turns.unsynced.pop_front_if(|(number, ..)| *number <= batch) {
             if self.with_group(shard, |group| group.synced(last)) == Some(true) {

@@ -1,11 +1,13 @@
-//! The left shard's part in a merge. Each of its replicas stops before an `Absorb` that takes effect, until this store
-//! has freed the keys. Its leader then confirms the merge, when all members have applied it.
+//! The left shard's side of a merge. Before applying an `Absorb` that takes effect, each replica *claims* the right
+//! shard's keys, and waits until its store has freed them. The leader confirms the merge once all members have applied
+//! it.
 //!
 //! Invariants:
 //! - the store itself destroys the older owners of the keys, so that no merge waits for Prophet. A committed `Absorb`
-//!   proves that they have ended. A newer owner may be alive (story `a_late_merge_destroys_no_newer_shard`);
-//! - a shard is not split before the confirmation: the new shard would keep a lagging member from its keys for ever
-//!   (story `no_split_until_all_members_have_merged`).
+//!   proves that those shards no longer exist, whereas a newer owner may be alive (story
+//!   `a_late_merge_destroys_no_newer_shard`);
+//! - a shard is not split before its merge is confirmed, because the new shard would block a lagging member from
+//!   claiming the keys forever (story `no_split_until_all_members_have_merged`).
 
 use std::collections::BTreeMap;
 
@@ -24,12 +26,12 @@ use crate::{
     wire::{DataReply, Frozen, RaftMessage, RangeAnswer, Refusal},
 };
 
-/// The replicas of a store that take part in a merge as its left shard.
+/// Tracks the replicas of a store that are the left shard of a merge in progress.
 #[derive(Default)]
 pub struct Absorptions {
-    /// Those that wait for keys, each with the frozen shard that was last reported for it.
+    /// Shards whose replica is waiting for the keys of a merge, each with the frozen shard that was last traced for it.
     claims: BTreeMap<ShardId, Option<ShardId>>,
-    /// Of the grown shards that this store leads: the newest version that the messages of each member have shown.
+    /// For each locally led shard with an unconfirmed merge, the highest epoch version seen in each member's messages.
     shown: BTreeMap<ShardId, BTreeMap<ReplicaId, u64>>,
 }
 
@@ -38,6 +40,7 @@ impl Absorptions {
         self.claims.len()
     }
 
+    /// Records the sender's epoch version, if the message is for a shard whose merge is waiting for confirmation.
     #[inline]
     pub fn hear(&mut self, message: &RaftMessage) {
         if let Some(shown) = self.shown.get_mut(&message.shard) {
@@ -50,18 +53,18 @@ impl Absorptions {
         self.shown.remove(&shard);
     }
 
-    /// After a turn of `shard`, which has stopped before an `Absorb`.
+    /// Records that the replica of `shard` has paused before an `Absorb` entry, and is waiting for the keys.
     pub fn note_claim(&mut self, shard: ShardId) {
         self.claims.entry(shard).or_default();
     }
 
-    /// The shards whose replicas still wait for keys. The others are dropped.
+    /// Returns the shards whose replicas are still waiting for the keys of a merge, and stops tracking the others.
     pub fn claiming(&mut self, replicas: &Replicas) -> Vec<ShardId> {
         self.claims.retain(|shard, _| replicas.group(*shard).is_some_and(|group| group.claim().is_some()));
         self.claims.keys().copied().collect()
     }
 
-    /// Reports once that `shard` waits for the keys of `right`.
+    /// Emits a trace event, only once, that `shard` is waiting for the keys of `right`.
     pub fn report_claim(&mut self, shard: ShardId, right: &Shard, out: &mut StoreReady) {
         let reported = self.claims.get_mut(&shard).expect("it is listed as claiming");
         if reported.replace(right.id) != Some(right.id) {
@@ -69,7 +72,8 @@ impl Absorptions {
         }
     }
 
-    /// Whether all members of a grown shard have applied its merge. The first call begins to watch their messages.
+    /// Returns whether all members of the shard `grown` have applied its last merge. The first call starts tracking the
+    /// epochs in their messages.
     pub fn check_members(&mut self, grown: &Shard, leader: StoreId) -> bool {
         let Shard { id, epoch, peers, .. } = grown;
         let shown = self.shown.entry(*id).or_default();
@@ -89,7 +93,7 @@ impl Feature for Absorptions {
     }
 }
 
-/// Decides which keys a replica may take in a merge, and which replicas have to go for that.
+/// Decides whether a replica may take over the keys of a merged shard, and which replicas must be destroyed first.
 pub struct Claims<'a> {
     pub replicas: &'a Replicas,
     pub keys: &'a KeySpace,
@@ -97,8 +101,8 @@ pub struct Claims<'a> {
 }
 
 impl Claims<'_> {
-    /// The frozen shard for whose keys the replica of `shard` waits. A recovery takes no other keys than Prophet has
-    /// planned for, so it ends before such a merge.
+    /// Returns the frozen shard whose keys the replica of `shard` is waiting for. Returns `None` during a recovery
+    /// whose plan does not include those keys: such a recovery stops applying the log before the merge.
     pub fn claim_of(&self, shard: ShardId) -> Option<&Shard> {
         let group = self.replicas.active(shard)?;
         let is_planned = |right: &&Shard| {
@@ -110,12 +114,13 @@ impl Claims<'_> {
         group.claim().filter(|right| !group.has_left() || is_planned(right))
     }
 
-    /// Whether a recovery cannot apply more of the log of `shard`.
+    /// Returns whether a recovery must stop applying the log of `shard`, because the next entry is a merge that Prophet
+    /// did not plan for.
     pub fn ends_before_merge(&self, shard: ShardId) -> bool {
         self.replicas.active(shard).is_some_and(|group| group.claim().is_some()) && self.claim_of(shard).is_none()
     }
 
-    /// The replicas with keys of `right` that are not newer, and can be destroyed now.
+    /// Returns the replicas that overlap `right`, are not newer than it, and can be destroyed now.
     pub fn old_owners(&self, right: &Shard) -> Vec<ShardId> {
         let version = |owner: ShardId| match self.replicas.get(owner)? {
             Replica::Serving(open) => Some(open.group.machine()?.shard().epoch.version),
@@ -138,7 +143,8 @@ impl Claims<'_> {
     }
 }
 
-/// The answer to an `Absorb` that needs no entry in the log of `shard`.
+/// Returns the response to an `Absorb` request that needs no log entry, because it is invalid, misrouted, already
+/// applied or only a status check. Returns `None` if `shard` must propose the merge.
 pub fn judge_absorb(shard: ShardId, right: &Frozen, only_asks: bool, replicas: &Replicas) -> Option<DataReply> {
     let own = replicas.group(shard)?.machine()?;
     let sent = if only_asks { KvMachine::decode(&right.machine).ok() } else { KvMachine::of_frozen(right) };

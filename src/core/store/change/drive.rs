@@ -1,5 +1,5 @@
-//! The store's side of splits and merges: it proposes their commands, and moves keys, clocks and histories between
-//! replicas when those commands are applied.
+//! Connects splits and merges to the store: proposes their commands, and moves key ownership, clocks and change
+//! histories between replicas when those commands are applied.
 
 use super::{
     absorb::Claims,
@@ -26,15 +26,16 @@ use crate::{
 };
 
 impl Store {
-    /// Reads the rows and proposes the commands of the splits that are due.
+    /// Advances the split jobs that are ready: scans their rows and proposes their commands.
     pub(in crate::store) fn work_on_splits(&mut self, view: &View) -> Result<(), EngineError> {
         let mut budget = Budget::of_bytes(split::SLICE_BYTES.get());
         for shard in self.features.splits.due() {
             if budget.is_over() {
                 break;
             }
-            // A replica that misses the split needs a snapshot of the new shard, and none gets past a lost value.
-            // A value that this node still seeks may be lost too, and another node may have said so already.
+            // Do not split a shard with a corrupt value. A replica that misses the split needs a snapshot of the new
+            // shard, which cannot be sent while a value is lost. This includes values under repair: they may be lost
+            // too, and another node may already have said so.
             let range = self.replicas.descriptor(shard).map(|shard| &shard.range);
             if let Some((key, _)) = range.and_then(|range| self.damage.values_in(range).max_by_key(|(_, fate)| *fate)) {
                 let refusal = self.damage.refusal(key);
@@ -60,7 +61,7 @@ impl Store {
         Ok(())
     }
 
-    /// A replica has applied a split: the right half becomes a shard of its own.
+    /// Creates the replica of the new right shard, after the local replica of `left` has applied a split.
     pub(in crate::store) fn split_off(
         &mut self,
         left: Shard,
@@ -75,7 +76,7 @@ impl Store {
             !leads && self.waiting.count_of(left.id) > 0,
             "a follower applies a split while reads wait"
         );
-        // A snapshot from before the split reserves the keys of both halves, and is useless now.
+        // Abort any incoming snapshot from before the split. It is stale, and reserves the keys of both halves.
         planted!(KeepSnapshotOverSplit, let left_id = shard.id);
         self.features.receiving.stop(left_id, &mut self.keys);
         planted!(KeepSnapshotOverSplit, let left_id = left.id);
@@ -89,7 +90,7 @@ impl Store {
         let is_quarantined = self.replicas.quarantined(shard.id).is_some();
         let Some(replica) = here.filter(|id| !self.was_destroyed(shard.id, *id) && !newer(*id) && !is_quarantined)
         else {
-            // The replica was destroyed before the split, or is quarantined without data. The rows have no owner.
+            // The new shard's replica was already destroyed, or is quarantined without data, so the rows have no owner.
             self.features.histories.split((left_id, &kept), None);
             let rows = Remnant::new(self.replicas.group(left_id).expect("it has just applied its split"), &right);
             self.give_up_rows(&rows, None, batch);
@@ -111,14 +112,15 @@ impl Store {
         Ok(())
     }
 
-    /// Whether `shard` is frozen, or about to be.
+    /// Returns whether `shard` is frozen for a merge, or about to be.
     #[inline]
     pub(in crate::store) fn is_merging(&self, shard: ShardId) -> bool {
         let is_frozen = || self.replicas.group(shard).and_then(Group::machine).is_some_and(KvMachine::is_frozen);
         self.features.merges.has(shard) || self.unsettled.contains(&shard) && is_frozen()
     }
 
-    /// Reads the rows for the jobs that need them. `view` has all that the groups have applied.
+    /// Advances the merge jobs that are ready to read their rows. `view` must contain everything that the raft groups
+    /// have applied.
     pub(in crate::store) fn work_on_merges(&mut self, view: &View) -> Result<(), EngineError> {
         let mut budget = Budget::of_bytes(merge::SLICE_BYTES.get());
         let due: Vec<_> = self.features.merges.due(&self.replicas, self.features.cuts.is_paused()).collect();
@@ -150,10 +152,12 @@ impl Store {
         Ok(())
     }
 
-    /// The left shard's answer to [`Send::Absorb`]. Once the merge is confirmed, the replicas of `shard` are removed.
+    /// Handles the left shard's response to [`Send::Absorb`]. Once the merge is confirmed, notifies all replicas of
+    /// `shard` that they are removed.
     pub(in crate::store) fn hear_absorbed(&mut self, shard: ShardId, answer: Option<RangeAnswer>) {
         let Some(frozen) = self.features.merges.hear_absorbed(shard, answer, &mut context!(self)) else { return };
-        // A peer with another version has missed a split, and has keys that the left shard has not taken.
+        // Keep the frozen shard's version. A peer with another version has missed a split, and holds keys that the left
+        // shard did not take over.
         let epoch = Epoch { version: frozen.epoch.version, ..Epoch::ENDED };
         for peer in frozen.peers {
             let removal = Removal { shard, replica: peer.replica, epoch };
@@ -168,7 +172,8 @@ impl Store {
         Claims { replicas: &self.replicas, keys: &self.keys, recoveries: &self.recoveries }
     }
 
-    /// Frees the keys that replicas wait for. Each of those that gets them has its turn in this batch.
+    /// Frees the key ranges that replicas need to apply a merge. Each replica that is granted its keys runs in this
+    /// same batch.
     pub(in crate::store) fn work_on_claims(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
         let mut budget = Budget::of_bytes(self.config.snapshot_chunk_bytes);
         for shard in self.features.absorptions.claiming(&self.replicas) {
@@ -183,12 +188,13 @@ impl Store {
             if !self.claims().are_keys_free(shard, &right) {
                 continue;
             }
-            // The rows are cleared here. Their keys must not be garbage, or the claim would wait for that sweep too.
+            // The orphaned rows are deleted below. Do not register their range as garbage, or the merge would have to
+            // wait for that sweep too.
             if !self.keys.remnants.take(&right.range, None, batch).is_empty() {
                 self.keys.garbage.add_unowned(right.id, batch);
             }
-            // Other rows without a known owner are left of a replica whose range could not be read.
-            // Mostly there are none, which takes one lookup.
+            // Delete any remaining unowned rows, which a replica with an unreadable range may have left. Usually there
+            // are none, so this blocks for only one lookup.
             let clear = || clear(Table::Data, &right.range.start, &right.range.end, batch, &mut budget);
             if Patience::Waits.run(clear)?.is_none() {
                 self.with_group(shard, Group::grant_claim);
@@ -198,7 +204,8 @@ impl Store {
         Ok(())
     }
 
-    /// A replica has applied a merge. `revision` is the last one of `right`.
+    /// Extends the store's state for `left` after its replica has applied a merge. `revision` is the last revision of
+    /// `right`.
     pub(in crate::store) fn grow(&mut self, left: Shard, right: Shard, revision: u64) {
         let group = self.replicas.group(left.id).expect("it has just applied its merge");
         let (replica, leads) = (group.replica(), group.leads());
@@ -209,7 +216,8 @@ impl Store {
         self.out.facts.push(Fact::Merged { replica, left, right, leads });
     }
 
-    /// On the leader of a grown shard: confirms its merge, or keeps it awake until that is possible.
+    /// Proposes the confirmation of the last merge of `shard`, which this store leads. If that is not possible yet,
+    /// keeps the raft group from quiescing.
     fn confirm_merge(&mut self, shard: ShardId) {
         let Some(grown) = self.replicas.led_machine(shard).map(KvMachine::shard) else { return };
         if self.features.absorptions.check_members(grown, self.id) && !self.features.cuts.is_paused() {
@@ -220,7 +228,8 @@ impl Store {
         }
     }
 
-    /// An order has no answer: the next heartbeats show its effect.
+    /// Starts the split or merge that Prophet ordered, unless the order is stale. There is no response: later
+    /// heartbeats show the effect.
     pub(in crate::store) fn move_boundary(&mut self, BoundaryOrder { shard, version, split_key }: BoundaryOrder) {
         let machine = self.replicas.led_machine(shard).filter(|machine| machine.shard().epoch.version == version);
         let Some(machine) = machine.filter(|machine| !machine.is_unsettled()) else { return };
@@ -239,7 +248,7 @@ impl Store {
         }
     }
 
-    /// Goes on with the merges and deletions in the shards that this store leads.
+    /// Continues the unfinished merges and range deletions of the shards that this store leads.
     pub(in crate::store) fn settle_shards(&mut self) {
         for shard in self.unsettled.clone() {
             let machine = self.replicas.group(shard).and_then(Group::machine);

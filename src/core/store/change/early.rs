@@ -1,10 +1,10 @@
-//! Messages for replicas that do not exist yet.
+//! Buffers raft messages for replicas that do not exist yet.
 //!
 //! Invariants:
-//! - memory is bounded: by the number of replicas, of messages for each, and by the length of a message
-//!   (test `memory_is_bounded`);
-//! - the last message of each sender and kind is kept (test `the_last_of_each_sender_and_kind_waits`);
-//! - a lost message costs time only: its sender repeats it (check V).
+//! - memory is bounded by limits on the number of replicas, the messages per replica, and the size of a message (test
+//!   `memory_is_bounded`);
+//! - the latest message of each sender and type is kept (test `the_last_of_each_sender_and_kind_waits`);
+//! - a dropped message only costs time, because its sender retries (check V).
 
 use std::collections::BTreeMap;
 
@@ -17,29 +17,30 @@ use crate::{
     wire::RaftMessage,
 };
 
-/// Messages that wait for one replica.
+/// The maximum number of messages buffered for one replica.
 const HELD_MAX: Threshold<usize> = threshold!("early-messages", 8);
-/// Replicas for which messages wait.
+/// The maximum number of not yet created replicas for which messages are buffered.
 const MISSING_MAX: Threshold<usize> = threshold!("missing-replicas", 1024);
-/// Bytes of an append that may wait. A new leader's first append is an empty entry; longer ones are sent again.
+/// The maximum size of a buffered append, in bytes. A new leader's first append holds only an empty entry. Larger
+/// appends are dropped and resent.
 const HELD_APPEND_MAX: usize = 1 << 10;
 
-/// Messages by shard.
+/// Raft messages for replicas that do not exist yet, by shard.
 #[derive(Default)]
 pub struct EarlyMessages(BTreeMap<ShardId, Vec<RaftMessage>>);
 
-/// The kind of a raft message.
+/// Returns the type of a raft message, or `None` if it cannot be decoded.
 pub fn kind(message: &RaftMessage) -> Option<MessageType> {
     Message::parse_from_bytes(&message.message).ok().map(|inner| inner.get_msg_type())
 }
 
-/// Whether a message is short enough to be a new leader's first append.
+/// Returns whether a message is small enough to be a new leader's first append.
 pub fn is_short(message: &RaftMessage) -> bool {
     message.message.len() <= HELD_APPEND_MAX
 }
 
 impl EarlyMessages {
-    /// Keeps a message.
+    /// Buffers a message, replacing any earlier one of the same sender and type.
     pub fn hold(&mut self, message: RaftMessage) {
         if !self.0.contains_key(&message.shard) && self.0.len() >= MISSING_MAX.get() {
             self.0.pop_first();
@@ -51,7 +52,7 @@ impl EarlyMessages {
         }
     }
 
-    /// Takes out the messages for the replica of `shard`.
+    /// Removes and returns the buffered messages for `shard`.
     pub fn take(&mut self, shard: ShardId) -> Vec<RaftMessage> {
         self.0.remove(&shard).unwrap_or_default()
     }

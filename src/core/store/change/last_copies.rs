@@ -1,7 +1,8 @@
-//! A replica that is removed before another one takes its place may have the last sound copy of a value. So the leader
-//! reads all its own rows first. That makes its node fetch the damaged ones while that replica still has them.
+//! Verifies the leader's rows before a replica is removed without a replacement. That replica may hold the last intact
+//! copy of a value, so the leader first reads all of its own rows. This makes its node repair any corrupt values while
+//! the other replica still has them.
 //!
-//! A move needs none of this: the leader has read all rows for the snapshot of the new replica.
+//! Moving a replica needs no such check, because the leader has already read all rows for the new replica's snapshot.
 
 use std::collections::BTreeMap;
 
@@ -18,27 +19,29 @@ use crate::{
     wire::ShardOrder,
 };
 
-/// The reading of a shard's rows, for the removal of a voter from the membership `conf_ver`.
+/// A scan of a shard's rows that must finish before a voter is removed from the membership `conf_ver`.
 struct Check {
     conf_ver: u64,
-    /// The order, and the time at which it came last.
+    /// Prophet's removal order, and the time at which it was last received.
     order: (ShardOrder, Instant),
     progress: Progress,
 }
 
 enum Progress {
+    /// The scan continues at this key.
     From(Vec<u8>),
-    /// It has met a damaged value at this key, and goes on when the order comes again.
+    /// The scan hit a corrupt value at this key, and resumes when Prophet repeats the order.
     Paused(Vec<u8>),
     Done,
 }
 
-/// The checks before removals.
+/// The scans that leaders run before removing a voter that may hold the last intact copy of a value, by shard.
 #[derive(Default)]
 pub struct LastCopies(BTreeMap<ShardId, Check>);
 
 impl LastCopies {
-    /// Whether all rows for `order` were read. If not, that begins or goes on; Prophet repeats its order.
+    /// Returns whether the scan for the removal `order` has finished. If not, starts or resumes the scan, and relies on
+    /// Prophet to repeat the order.
     pub fn may_remove(&mut self, order: ShardOrder, now: Instant) -> bool {
         let ShardOrder { shard, conf_ver, .. } = order;
         let progress = match self.0.remove(&shard).filter(|check| check.conf_ver == conf_ver) {
@@ -50,7 +53,8 @@ impl LastCopies {
         false
     }
 
-    /// Reads a slice of the rows. Gives the orders whose rows are all read now, unless Prophet may have cancelled them.
+    /// Continues the scans within one turn's budget. Returns the orders whose scan has just finished, except those that
+    /// are old enough that Prophet may have cancelled them.
     pub fn work(&mut self, view: &View, readers: &mut Readers, cx: &Context) -> Result<Vec<ShardOrder>, EngineError> {
         let mut due = Vec::new();
         self.0.retain(|shard, _| cx.replicas.led_machine(*shard).is_some());

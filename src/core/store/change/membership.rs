@@ -1,21 +1,21 @@
-//! Decides that a replica is created on this store, or that it was removed from its shard.
+//! Decides when a replica is created on this store, and detects when one was removed from its shard.
 //!
-//! Prophet orders the first replica of a shard. A message of a leader or a candidate creates a replica that awaits a
-//! snapshot.
+//! Prophet orders the creation of a shard's first replica. A message from a leader or a candidate creates a replica
+//! that awaits a snapshot.
 //!
-//! A store learns of a removal from the replica's own log, from a peer with a newer membership, from a message to a
-//! later replica on this store, or from Prophet's answer to a question.
+//! A store learns of a removal from the replica's own log, from a peer with a newer membership, from a message
+//! addressed to a newer replica on this store, or from Prophet's response to a membership check.
 //!
 //! Invariants:
-//! - a new replica has a higher id than every replica of its shard that was destroyed here
-//!   (asserted in `lifecycle/mod.rs`);
-//! - a replica without data is created only over keys that no other replica holds. A replica of a new shard can be
-//!   asked for its vote before this store has applied the split. Then vote requests and the leader's first append wait,
-//!   and other messages are dropped (check R);
-//! - a removal names one replica id, and counts only with a newer `conf_ver` than the newest membership that is
-//!   known to include it (check R);
-//! - a removal proves a copy only of the keys that its sender has. A replica that has missed a split has more (story
-//!   `a_removed_replica_keeps_the_keys_that_it_never_split_off`).
+//! - a new replica has a higher id than every replica of its shard that was destroyed here (asserted in
+//!   `lifecycle/mod.rs`);
+//! - a replica without data is created only over keys that no other replica holds. A vote request for a new shard can
+//!   arrive before this store has applied the split. In that case, vote requests and the leader's first append are
+//!   buffered, and other messages are dropped (check R);
+//! - a removal specifies one replica id, and is honoured only if its `conf_ver` is newer than the newest membership
+//!   known to include that replica (check R);
+//! - a removal proves that another copy exists only for the keys that its sender holds. A replica that has missed a
+//!   split holds more keys (story `a_removed_replica_keeps_the_keys_that_it_never_split_off`).
 
 use raft::eraftpb::MessageType;
 
@@ -35,7 +35,7 @@ use crate::{
 };
 
 impl Store {
-    /// Prophet orders the first replica of a new shard. Repeating the order changes nothing.
+    /// Schedules the creation of the first replica of a new shard, as ordered by Prophet. The order is idempotent.
     pub(in crate::store) fn create_first(&mut self, shard: Shard) {
         let free = self.keys.held_by(shard.id).is_none() && self.keys.is_free(shard.id, &shard.range);
         let is_new = shard.peer_on(self.id).is_some_and(|peer| !self.was_destroyed(shard.id, peer.replica));
@@ -44,8 +44,8 @@ impl Store {
         }
     }
 
-    /// Whether the message is for the replica on this store. If not, it may order the creation of a missing replica, or
-    /// the destruction of one that was removed.
+    /// Returns whether `message` should be delivered to a replica on this store. If not, the message may instead
+    /// trigger the creation of a missing replica, or the destruction of a removed one.
     pub(in crate::store) fn admit_message(&mut self, message: &RaftMessage) -> bool {
         let shard = message.shard;
         self.hear_store(message.from.store);
@@ -79,15 +79,18 @@ impl Store {
         false
     }
 
-    /// A message for a replica that does not exist here. If a leader or a candidate sent it, the replica is created
-    /// without data. A candidate may need its vote, and perhaps no split will ever create it: the parent may have
-    /// skipped the split by installing a later snapshot. Its vote is safe with an empty log, since it has never
-    /// acknowledged an entry. Replicas that were destroyed never get here, since they have a tombstone.
+    /// Handles a message for a replica that does not exist on this store. If the sender is a leader or a candidate,
+    /// creates the replica without data.
+    ///
+    /// A candidate may need the replica's vote, and no split may ever create the replica, because the parent may have
+    /// skipped the split by installing a later snapshot. Voting with an empty log is safe, since the replica has never
+    /// acknowledged an entry. Messages for destroyed replicas never get here, because of their tombstones.
     fn message_for_absent_replica(&mut self, message: &RaftMessage) {
         let RaftMessage { shard, to, epoch, .. } = *message;
         let is_range_free = message.range.as_ref().is_some_and(|range| self.keys.is_free(shard, range));
         let creation = PendingCreation::AwaitingSnapshot { shard, replica: to.replica, first_conf_ver: epoch.conf_ver };
-        // A new leader's first append may come before the split is applied here, or while the batch is written.
+        // A new leader's first append may arrive before this store has applied the split, or while it is creating the
+        // replica.
         let is_too_early = early::is_short(message) && (!is_range_free || self.replicas.is(shard, State::Creating));
         let kind = early::kind(message);
         if matches!(kind, Some(MessageType::MsgAppend | MessageType::MsgHeartbeat)) {
@@ -101,7 +104,8 @@ impl Store {
             Some(MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot) if is_range_free => {
                 self.creations.push(creation);
             }
-            // Prophet plans the shard's recovery on the report that no replica is here.
+            // Do not create a voter: Prophet is planning the shard's recovery based on the report that this store has
+            // no replica.
             Some(MessageType::MsgRequestPreVote | MessageType::MsgRequestVote)
                 if self.recoveries.sought().contains(&shard) => {}
             Some(MessageType::MsgRequestPreVote | MessageType::MsgRequestVote) => {
@@ -122,18 +126,21 @@ impl Store {
         self.early_messages.hold(message);
     }
 
-    /// The keys of a peer whose descriptor of `shard` has `epoch`, if they are those of the replica here.
+    /// Returns the key range of a peer that has `shard` at `epoch`. The range is known only if the local replica has
+    /// the same epoch version.
     fn keys_of_peer(&self, shard: ShardId, epoch: Epoch) -> Option<KeyRange> {
         let own = self.replicas.descriptor(shard)?;
         (own.epoch.version == epoch.version).then(|| own.range.clone())
     }
 
-    /// A replica with data reports that another one was removed.
+    /// Handles a peer's report that a replica on this store was removed. The peer has data, so the report also proves
+    /// that its keys have another copy.
     pub(in crate::store) fn hear_removal_from_peer(&mut self, removal: Removal) {
         self.hear_removal(removal, self.keys_of_peer(removal.shard, removal.epoch));
     }
 
-    /// A replica was removed. `copied` has those of its keys that are known to have another copy.
+    /// Marks the local replica as removed, if `removal` applies to it. `copied` is the part of its key range that is
+    /// known to have another copy.
     pub(in crate::store) fn hear_removal(&mut self, removal: Removal, copied: Option<KeyRange>) {
         let Removal { shard, replica, epoch } = removal;
         let was_destroyed = self.was_destroyed(shard, replica);
@@ -145,7 +152,8 @@ impl Store {
                 self.mark_removed(shard, copied);
             }
         } else if let Some(quarantined) = self.replicas.quarantined_mut(shard) {
-            // If its id cannot be read, the reported replica is this one or a later one.
+            // If the local replica's id is unreadable, accept the removal: it refers either to that replica or to a
+            // newer one.
             let is_meant = quarantined.replica == replica || quarantined.replica.is_none();
             if is_meant && !was_destroyed && epoch.conf_ver > quarantined.first_conf_ver {
                 probe!(Membership, "a quarantined replica hears of its removal");
@@ -155,7 +163,7 @@ impl Store {
         }
     }
 
-    /// If the sender was removed from the shard, sends it the removal. True if so.
+    /// Returns whether the sender of `message` was removed from the shard, and if so, notifies it of its removal.
     fn reject_removed_sender(&mut self, message: &RaftMessage) -> bool {
         let Some(shard) = self.replicas.descriptor(message.shard) else {
             return false;
@@ -170,14 +178,16 @@ impl Store {
         true
     }
 
-    /// The replica of `shard` applied a membership change that removed a peer.
+    /// Handles an applied membership change that removed the peer `removed` from `shard`.
     pub(in crate::store) fn applied_removal(&mut self, shard: ShardId, removed: Peer) {
         let Some(group) = self.replicas.group(shard) else { return };
         if group.replica() == removed.replica {
             // A replica can be elected with its own removal in its log. The others may not know yet that the removal is
-            // committed, and may need its vote. So it stays until the next leader or Prophet reports the removal.
+            // committed, and may need its vote. A leader therefore stays until the next leader or Prophet reports the
+            // removal.
             if !group.leads() && !self.is_fenced(removed.replica) {
-                // After a start the entry may come from the replica's own log, and its peers may be long gone.
+                // Only a known leader proves another copy. After a restart, the entry may be replayed from the local
+                // log while the peers are long gone.
                 let has_leader = !group.leadership().0.is_none();
                 self.mark_removed(shard, has_leader.then(KeyRange::all));
             }
@@ -189,14 +199,17 @@ impl Store {
         }
     }
 
-    /// Another replica keeps a shard from its keys. It may be left over from a merge, which only Prophet knows.
+    /// Moves the next membership check forward. Used when a local replica blocks the keys of another shard: it may be
+    /// left over from a merge, which only Prophet knows.
     pub(in crate::store) fn ask_membership_soon(&mut self) {
         self.due.membership_ask = self.due.membership_ask.min(self.now + self.shard_heartbeat_interval());
     }
 
-    /// Each follower asks Prophet now and then whether it is still a member. A removed learner, or a replica whose
-    /// peers have all moved, would never hear it otherwise. So does the leader of a frozen shard, and a quiet leader:
-    /// it calls no follower, so it would not notice that the others have gone on without it.
+    /// Periodically checks with Prophet that the local replicas are still members of their shards.
+    ///
+    /// Followers are checked, because a removed learner, or a replica whose peers have all moved, would never find out
+    /// otherwise. So are the leaders of frozen shards, and quiesced leaders, which contact no follower and would not
+    /// notice that the group has moved on without them.
     pub(in crate::store) fn ask_membership(&mut self, now: Instant) {
         if now < self.due.membership_ask {
             return;
@@ -209,7 +222,7 @@ impl Store {
         let asks =
             all.map(|(shard, group)| MembershipAsk { shard, replica: group.replica(), conf_ver: group.conf_ver() });
         let asks: Vec<_> = asks.chain(self.replicas.quarantine_asks()).collect();
-        // The replicas from before a restore take the space that their successors need.
+        // Check again soon: replicas from before a restore occupy the space that their successors need.
         if asks.iter().any(|ask| self.is_fenced(ask.replica)) {
             self.ask_membership_soon();
         }
@@ -220,8 +233,8 @@ impl Store {
     }
 }
 
-/// Whether a message that our replica does not take shows its removal: the sender has a newer membership, with another
-/// replica on this store.
+/// Returns whether a message for another replica id proves that `ours` was removed: the sender has a newer membership,
+/// which places a different replica on this store.
 fn is_superseded(ours: &Replica, RaftMessage { to, epoch, .. }: &RaftMessage) -> bool {
     match ours {
         Replica::AwaitingSnapshot(open) | Replica::Serving(open) => epoch.conf_ver > open.group.conf_ver(),

@@ -1,9 +1,10 @@
-//! The right shard's part in a merge: its leader freezes it, and has its node send it to the left neighbour until that
-//! one has it. [`crate::shard`] describes the commands, and [`super::absorb`] the left shard's part.
+//! The right shard's side of a merge. The leader freezes the shard, and its node sends the rows to the left neighbour,
+//! retrying until that shard has them. [`crate::shard`] describes the commands, and [`super::absorb`] the left shard's
+//! side.
 //!
 //! Invariants:
-//! - every leader of a frozen shard sends it, so a merge outlasts elections (check V);
-//! - the replicas of a frozen shard are asked to go only when all members of the left one have its rows
+//! - every leader of a frozen shard sends the rows, so a merge survives elections (check V);
+//! - the replicas of a frozen shard are told to remove themselves only once all members of the left shard have its rows
 //!   (test `shards_grow_and_shrink_while_their_merges_are_harmed`).
 
 use std::{collections::BTreeMap, time::Duration};
@@ -29,53 +30,55 @@ use crate::{
     wire::{DataReply, Frozen, Op, RangeAnswer, Refusal, RefusalCause},
 };
 
-/// Bytes of rows that one turn reads, and one shard more.
+/// The bytes of rows that merges read per turn, exceeded only to finish a shard.
 pub const SLICE_BYTES: Threshold<u64> = threshold!("merge-slice-bytes", 256 << 10);
-/// Bytes of a row beside its key and its content.
+/// The bytes counted per row in addition to its key and content.
 const ROW_BYTES: usize = 8;
-/// An administrator's merge holds back writes for at most this time before the shard is frozen.
+/// How long a merge that an administrator requested may hold back new writes while pending ones drain, before the shard
+/// is frozen.
 const DRAIN_MAX: Duration = Duration::from_secs(1);
-/// An answer of the node that takes longer was lost.
+/// The timeout for the node's response to [`Send::Absorb`], after which the response is considered lost.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// The pause before the left shard is asked again.
+/// The delay before the request to the left shard is retried.
 const PAUSE: Duration = Duration::from_millis(300);
 
 enum Stage {
-    /// The rows are to be measured.
+    /// The next turn checks that the shard is small enough to merge.
     Measuring,
-    /// Waits for the `Freeze` with this token.
+    /// Waiting for the outcome of the `Freeze` proposal with this token.
     Freezing(u64),
-    /// The rows are to be sent.
+    /// The next turn sends the frozen shard to its left neighbour.
     Sending,
-    /// Waits for the node's answer.
+    /// Waiting for the left neighbour's response.
     Sent,
-    /// Pauses, and sends again.
+    /// Waiting for the retry delay before sending again.
     Pausing,
 }
 
+/// The state of one merge, on the leader of the right shard.
 struct Job {
     stage: Stage,
-    /// When the stage began.
+    /// The time at which the current stage began.
     since: Instant,
-    /// The shard's last machine, since its replica here may go before the job.
+    /// A copy of the shard's last state machine, because the local replica may be destroyed before the job finishes.
     machine: KvMachine,
-    /// Since when the left shard has the rows.
+    /// The time at which the left shard first reported that it has the rows.
     absorbed: Option<Instant>,
-    /// The administrator's request.
+    /// The request to respond to, if an administrator started the merge.
     ticket: Option<Ticket>,
 }
 
-/// The store's part after [`Merges::advance`].
+/// The action that the store must take after [`Merges::advance`].
 pub enum Advanced {
-    /// There is none.
+    /// The store has nothing to do.
     Done,
-    /// The job is dropped, and the shard should not be reported as idle again soon.
+    /// The shard is too large to merge. The job was dropped, and the shard should not be reported as idle again soon.
     TooLarge,
-    /// It proposes to freeze the shard, and calls [`Merges::proposed`].
+    /// The store must propose a `Freeze` command, and then call [`Merges::proposed`].
     Freeze { epoch_version: u64, sums: Sums },
 }
 
-/// The merges of the shards that this store leads, or has led.
+/// The merges in progress for the right-hand shards that this store leads, or led when the merge began.
 #[derive(Default)]
 pub struct Merges {
     jobs: BTreeMap<ShardId, Job>,
@@ -90,7 +93,8 @@ impl Merges {
         self.jobs.contains_key(&shard)
     }
 
-    /// Merges `shard`, which begins at `key`, for an administrator.
+    /// Starts merging `shard` into its left neighbour at an administrator's request. `key` must be the shard's start
+    /// key.
     pub fn merge_at(
         &mut self,
         ticket: Ticket,
@@ -114,7 +118,7 @@ impl Merges {
         Ok(())
     }
 
-    /// Begins the merge of a shard that this store leads, or goes on with that of an earlier leader.
+    /// Starts the merge of a shard that this store leads, or resumes a merge that an earlier leader began.
     pub fn begin(&mut self, shard: ShardId, ticket: Option<Ticket>, cx: &Context) {
         let Some(machine) = cx.replicas.led_machine(shard).filter(|_| !self.has(shard)).cloned() else { return };
         probe!(SplitsAndMerges, machine.is_frozen(), "a leader goes on with a merge that another one has begun");
@@ -133,7 +137,8 @@ impl Merges {
         ticket.into_iter().for_each(|ticket| out.reply(ticket, reply.clone()));
     }
 
-    /// Ends a job. A shard that may be frozen is merged all the same.
+    /// Drops the job of `shard`, and responds to the administrator with `why`. If the shard is already frozen, the
+    /// merge still completes later.
     pub fn end(&mut self, shard: ShardId, why: &str, out: &mut StoreReady) {
         let reply = match self.jobs.get(&shard).map(|job| &job.stage) {
             Some(Stage::Measuring) => DataReply::Refused(Refusal::unavailable(format!("{shard} {why}"))),
@@ -143,8 +148,8 @@ impl Merges {
         self.jobs.remove(&shard);
     }
 
-    /// The shards whose jobs can go on in this turn. An administrator's job waits for the writes under way, which would
-    /// make the `Freeze` a no-op.
+    /// Returns the shards whose merge jobs can advance in this turn. An administrator's job first waits for pending
+    /// writes, which would turn the `Freeze` into a no-op.
     pub fn due(&self, replicas: &Replicas, are_writes_paused: bool) -> impl Iterator<Item = ShardId> {
         let has_writes =
             |shard| replicas.group(shard).is_some_and(|group| group.leads() && group.applied_log().is_none());
@@ -156,7 +161,8 @@ impl Merges {
         due.map(|(shard, _)| *shard)
     }
 
-    /// Measures or sends the rows of a shard that is due. `time` is the shard's, if its leader knows it yet.
+    /// Advances the merge job of `shard`: checks the shard's size, or sends its rows once it is frozen. `time` is the
+    /// shard time, or `None` if the leader does not know it yet.
     pub fn advance(
         &mut self,
         shard: ShardId,
@@ -210,7 +216,8 @@ impl Merges {
         Ok(Advanced::Done)
     }
 
-    /// The `Freeze` was proposed under `token`, or refused.
+    /// Records that the `Freeze` was proposed under `token`. `None` means that the proposal was rejected, which ends
+    /// the job.
     pub fn proposed(&mut self, shard: ShardId, token: Option<u64>, cx: &mut Context) {
         match token {
             Some(token) => self.enter(shard, Stage::Freezing(token), cx.now),
@@ -225,7 +232,7 @@ impl Merges {
         self.enter(shard, Stage::Sent, cx.now);
     }
 
-    /// The result of a `Freeze`.
+    /// Handles the outcome of a `Freeze` proposal.
     pub fn outcome(&mut self, shard: ShardId, token: u64, outcome: &Outcome<Reply>, cx: &mut Context) {
         let is_its = |job: &Job| matches!(job.stage, Stage::Freezing(own) if own == token);
         if !self.jobs.get(&shard).is_some_and(is_its) {
@@ -241,7 +248,8 @@ impl Merges {
         }
     }
 
-    /// The left shard's answer to [`Send::Absorb`], if it has given one. Gives the frozen shard if its replicas may go.
+    /// Handles the left shard's response to [`Send::Absorb`], or its absence. Returns the frozen shard's descriptor
+    /// once its replicas may be removed.
     pub fn hear_absorbed(&mut self, shard: ShardId, answer: Option<RangeAnswer>, cx: &mut Context) -> Option<Shard> {
         let job = self.jobs.get_mut(&shard).filter(|job| matches!(job.stage, Stage::Sent))?;
         let is_taken = matches!(answer, Some(RangeAnswer::Done | RangeAnswer::Unconfirmed));
@@ -257,7 +265,8 @@ impl Merges {
         Some(frozen)
     }
 
-    /// Ends pauses, and jobs that take too long. Prophet removes the replicas that these leave behind.
+    /// Resumes the jobs whose retry delay has elapsed, and drops those that have timed out. Prophet removes any
+    /// replicas that a dropped job leaves behind.
     pub fn tick(&mut self, cx: &mut Context) {
         let mut late = Vec::new();
         for (shard, job) in &mut self.jobs {
@@ -275,7 +284,8 @@ impl Merges {
     }
 }
 
-/// A job outlives its replica here, which the merge itself may destroy.
+/// This feature does not implement `replica_gone`: a job outlives the local replica, which the merge itself may
+/// destroy.
 impl Feature for Merges {
     #[inline]
     fn has_work(&self, when: &Conditions) -> bool {
@@ -283,7 +293,7 @@ impl Feature for Merges {
     }
 }
 
-/// The rows of `range`; `None` if they have more than `bytes_max` bytes.
+/// Returns all rows of `range`, or `None` if their size exceeds `bytes_max`.
 fn rows_of(
     view: &View,
     range: &KeyRange,

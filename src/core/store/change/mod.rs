@@ -1,4 +1,5 @@
-//! The decisions that change which replicas a store has. [`super::lifecycle`] carries them out.
+//! Decides when a store gains or loses replicas: membership changes, splits, merges, quarantine and recovery.
+//! [`super::lifecycle`] carries out the state transitions.
 
 pub mod absorb;
 mod drive;

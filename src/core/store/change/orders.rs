@@ -1,4 +1,5 @@
-//! Prophet's orders to the leader of a shard. An order is for one `conf_ver`, and void on any other.
+//! Executes Prophet's orders to a shard leader. An order is valid for exactly one `conf_ver`, and is ignored at any
+//! other.
 
 use crate::{
     health::REDUNDANT,
@@ -12,7 +13,7 @@ use crate::{
 };
 
 impl Store {
-    /// More orders are likely to follow, so for a while the store fetches them at every tick.
+    /// Executes Prophet's orders. More are likely to follow, so the store polls for orders at every tick for a while.
     pub(in crate::store) fn follow_orders(&mut self, orders: Vec<ShardOrder>) {
         if !orders.is_empty() {
             self.due.busy_until = self.now + self.shard_heartbeat_interval() * 2;
@@ -20,9 +21,10 @@ impl Store {
         orders.into_iter().for_each(|order| self.follow_order(order));
     }
 
-    /// An order has no answer: the next heartbeat shows its effect.
+    /// Executes one membership or leadership order. There is no response: the next heartbeat shows the effect.
     pub(in crate::store) fn follow_order(&mut self, order: ShardOrder) {
-        // A new entry or leader would cost the shard its part in the cut, and a rebalance would fail try after try.
+        // Defer the order while a consistent snapshot has paused writes. A new entry or leader would exclude the shard
+        // from the snapshot, so every attempt would fail during a rebalance.
         if self.features.cuts.pause_order(order) {
             return;
         }
@@ -37,7 +39,7 @@ impl Store {
         if !group.leads() {
             return;
         }
-        // It may have the last copy of a value, unless a new voter has taken its place.
+        // A voter may hold the last intact copy of a value, unless a new voter has already replaced it.
         let is_last = |peer: Peer| {
             let voters = group.voters();
             voters.contains(&peer.replica) && voters.len() <= self.config.settings.max_replicas.max(REDUNDANT)
@@ -60,7 +62,7 @@ fn carry_out(group: &mut Group<KvMachine>, token: u64, conf_ver: u64, step: Shar
         ShardStep::Put(peer) => {
             let _ = group.propose(token, &Command::ChangePeer { conf_ver, peer });
         }
-        // A leader cannot remove itself. The next leader gets the order.
+        // A leader cannot remove itself, so transfer leadership. The next leader will receive the order.
         ShardStep::Remove(peer) if peer.replica == group.replica() => group.hand_over(),
         ShardStep::Remove(peer) => {
             let _ = group.propose(token, &Command::RemovePeer { conf_ver, replica: peer.replica });

@@ -1,27 +1,27 @@
-//! A damaged replica goes out of service, and all others go on.
+//! Quarantine takes a corrupt replica out of service, while all other replicas keep running.
 //!
-//! A replica is quarantined when its rows cannot be decoded, or when its code contradicts itself. An assertion that
-//! fails inside a group, ours or raft-rs's, is caught at the call into the group and handled like a damaged row. The
-//! group is dropped, and its waiting requests get an unknown outcome. Prophet and the peers learn that the replica is
-//! out of service, so that it is replaced and its leadership moves.
+//! A replica is quarantined when its rows cannot be decoded, or when an assertion fails inside its raft group, in our
+//! code or in raft-rs. The panic is caught at the call into the group, and handled like a corrupt row. The group is
+//! dropped, and its pending requests get an unknown outcome. Prophet and the peers are notified, so that the replica is
+//! replaced and its leadership moves.
 //!
-//! Quarantine is not written to disk. A damaged row fails again when it is opened. A contradiction in memory left the
-//! disk as a crash would have: such a replica may serve again after a restart, and Prophet sees that it is not reported
-//! any more.
+//! Quarantine is not persisted. A corrupt row fails again when the replica is reopened. A failed assertion leaves the
+//! disk in the same state as a crash would, so such a replica may serve again after a restart. Prophet then sees that
+//! it is no longer reported as quarantined.
 //!
 //! Invariants:
-//! - every call that changes a group goes through [`crate::store::contained::contained`]
-//!   (story `a_contradiction_costs_one_replica`);
-//! - a failed turn of a group writes nothing, since each group fills a batch of its own first. Only the slices of an
-//!   installation stay, and its row, so that it continues when the replica is opened again
+//! - every call that changes a raft group goes through [`crate::store::contained::contained`] (story
+//!   `a_contradiction_costs_one_replica`);
+//! - a failed turn of a group writes nothing, because each group first fills its own part of the batch. Only the
+//!   progress and the record of a snapshot installation are kept, so that it resumes when the replica is reopened
 //!   (story `an_installation_that_raft_cannot_end_is_not_over`);
-//! - a quarantined replica sends and receives no snapshot. Its staged rows are removed, unless an installation needs
-//!   them (story `a_damaged_replica_takes_its_installation_along`);
-//! - it keeps its keys until it is destroyed. For that a removal must name its replica id, and have a newer membership
-//!   than the first one that counted on it (test `a_damaged_replica_is_made_anew_on_its_own_store`);
-//! - if not even the replica id can be read, the store takes no other replica of that shard until a peer or Prophet
-//!   reports a removal from this store. A store has one replica of a shard at a time, so the reported one is this one
-//!   or a later one. Its keys are not known either, so all rows without an owner are swept after it is destroyed
+//! - a quarantined replica neither sends nor receives snapshots. Its staged rows are deleted, unless an installation
+//!   needs them (story `a_damaged_replica_takes_its_installation_along`);
+//! - a quarantined replica holds its keys until it is destroyed. That takes a removal with its replica id, and with a
+//!   newer membership than the first one that included it (test `a_damaged_replica_is_made_anew_on_its_own_store`);
+//! - if even the replica id is unreadable, the store accepts no other replica of that shard until a peer or Prophet
+//!   reports a removal from this store. A store has one replica of a shard at a time, so the reported replica is this
+//!   one or a newer one. The key range is unknown too, so all unowned rows are swept after the replica is destroyed
 //!   (story `an_unreadable_row_waits_to_be_told_which_it_was`).
 
 use std::collections::BTreeMap;
@@ -38,7 +38,7 @@ use crate::{
     wire::MembershipAsk,
 };
 
-/// Quarantined replicas in one report. More are reported when these were replaced.
+/// The maximum number of quarantined replicas in one report. The rest are reported once these have been replaced.
 const REPORTED_MAX: usize = 1024;
 
 impl Store {
@@ -62,7 +62,8 @@ impl Store {
         self.put_out_of_service(shard, quarantined);
     }
 
-    /// Reports the change to Prophet and to the status soon.
+    /// Schedules an immediate heartbeat to Prophet and a status update, after the set of quarantined replicas has
+    /// changed.
     pub(in crate::store) fn quarantine_changed(&mut self) {
         self.status.quarantine_changed();
         self.due.store_heartbeat = self.now;
@@ -71,30 +72,31 @@ impl Store {
 
 /// Reports on quarantined replicas.
 impl Replicas {
-    /// The reason of each quarantine.
+    /// Returns the reason for each replica's quarantine, by shard.
     pub fn quarantine_reasons(&self) -> BTreeMap<ShardId, String> {
         self.all_quarantined().map(|(shard, quarantined)| (shard, quarantined.why.clone())).collect()
     }
 
-    /// The quarantined replicas for the store's heartbeat, ascending.
+    /// Returns the quarantined replicas to list in the store heartbeat, ordered by shard id.
     pub fn quarantined_reported(&self) -> Vec<(ShardId, ReplicaId)> {
         let all = self.all_quarantined().map(|(shard, quarantined)| (shard, quarantined.replica));
         all.take(REPORTED_MAX).collect()
     }
 
-    /// The quarantined replicas of shards that this store shares with `store`.
+    /// Returns the shards that are quarantined here and also have a replica on `store`.
     pub fn quarantined_shared_with(&self, store: StoreId) -> Vec<ShardId> {
         let shared = |quarantined: &Quarantined| quarantined.peers.iter().any(|peer| peer.store == store);
         let all = self.all_quarantined().filter(|(_, quarantined)| shared(quarantined));
         all.map(|(shard, _)| shard).take(REPORTED_MAX).collect()
     }
 
-    /// The stores that share a shard with a quarantined replica.
+    /// Returns the stores that host a peer of any quarantined replica.
     pub fn quarantine_neighbours(&self) -> impl Iterator<Item = StoreId> {
         self.all_quarantined().flat_map(|(_, quarantined)| quarantined.peers.iter().map(|peer| peer.store))
     }
 
-    /// Quarantined replicas ask whether they are still members, like all others.
+    /// Returns the membership checks for the quarantined replicas, which must learn of their removal like any other
+    /// replica.
     pub fn quarantine_asks(&self) -> impl Iterator<Item = MembershipAsk> {
         self.all_quarantined().map(|(shard, quarantined)| MembershipAsk {
             shard,
@@ -104,7 +106,7 @@ impl Replicas {
     }
 }
 
-/// The descriptor in a row, if it can be decoded and names this shard.
+/// Returns the shard descriptor in `row`, if it can be decoded and belongs to `shard`.
 fn descriptor(shard: ShardId, row: &GroupRow) -> Option<Shard> {
     let machine = row.is_initialised().then(|| KvMachine::decode(&row.machine).ok())??;
     Some(machine.shard().clone()).filter(|found| found.id == shard)

@@ -1,13 +1,13 @@
-//! Recovery of shards that have lost the majority of their replicas for good. Prophet chooses the replica whose data a
-//! shard goes on with, and repeats the order until it hears of the result.
+//! Recovers shards that have permanently lost their quorum. Prophet chooses the replica from whose data a shard is
+//! rebuilt, and repeats the order until it sees the result.
 //!
-//! The replica takes its whole log for committed and applies it. Then one batch destroys it, and creates a replica with
-//! a new id over its rows, the only one of its shard. The log may lack splits that the lost replicas had applied. Then
-//! the rows of one replica become several shards. A [remnant](crate::store::keyspace::remnants) has no log, so a shard
-//! goes on with its rows at once.
+//! The chosen replica treats its whole log as committed and applies it. A single batch then destroys the replica, and
+//! creates one with a new id over the same rows, as the only member of its shard. The log may lack splits that the lost
+//! replicas had applied, in which case the rows of one replica become several shards. An [orphaned
+//! range](crate::store::keyspace::remnants) has no log, so a shard is rebuilt from its rows immediately.
 //!
-//! Invariant: no recovery takes the keys of a shard that this store knows to have a leader
-//! (story `a_recovery_takes_no_keys_of_a_living_shard`).
+//! Invariant: no recovery takes the keys of a shard that this store knows to have a leader (story
+//! `a_recovery_takes_no_keys_of_a_living_shard`).
 
 use std::collections::BTreeMap;
 
@@ -27,23 +27,24 @@ use crate::{
     wire::{Leaderless, RaftMessage, Recovery},
 };
 
-/// A shard counts as living for this many election time-outs after a message of its leader.
+/// A shard is considered alive for this many election timeouts after a message from its leader.
 const LIVING_ELECTIONS: u32 = 2;
-/// Living shards that are remembered.
+/// The maximum number of live shards without a local replica that are tracked.
 const LIVING_MAX: usize = 1024;
 
-/// The recoveries of a store.
+/// The state of a store's recoveries from quorum loss.
 #[derive(Default)]
 pub struct Recoveries {
-    /// Recoveries whose replicas have not applied their logs, by the shard whose replica has the data.
+    /// Recoveries that are waiting for their source replica to apply its log, by source shard.
     pending: BTreeMap<ShardId, Recovery>,
-    /// Shards that are to go on with a remnant in the next turn, each with the replica that has left it.
+    /// Shards that the next turn rebuilds from an orphaned range, each with the replica that left the range behind.
     from_remnants: Vec<(ReplicaId, Shard)>,
-    /// Shards that have lost their majority, and that Prophet seeks data of.
+    /// Shards that have lost their quorum, and for which Prophet is looking for surviving data.
     sought: Vec<ShardId>,
-    /// Shards without a replica here whose leaders have sent messages: their keys, and until when that counts.
+    /// Shards without a local replica whose leader recently sent a message. Each has its key range, and the time until
+    /// which it is considered alive.
     living: BTreeMap<ShardId, (KeyRange, Instant)>,
-    /// The replicas here that have missed a split or a merge, each with the version that a peer has.
+    /// Shards whose local replica has missed a split or a merge, each with the newer epoch version seen from a peer.
     behind: BTreeMap<ShardId, u64>,
 }
 
@@ -56,12 +57,12 @@ impl Recoveries {
         !self.from_remnants.is_empty()
     }
 
-    /// Whether a recovery needs the rows of `shard`.
+    /// Returns whether a pending recovery needs the rows of `shard`.
     pub fn has(&self, shard: ShardId) -> bool {
         self.pending.contains_key(&shard)
     }
 
-    /// The shards that the pending recoveries will create.
+    /// Returns the shards that the pending recoveries will create.
     pub fn targets(&self) -> impl Iterator<Item = &Shard> {
         self.pending.values().flat_map(|recovery| &recovery.into)
     }
@@ -70,24 +71,24 @@ impl Recoveries {
         &self.sought
     }
 
-    /// Prophet seeks data of these shards, and of no others.
+    /// Replaces the set of shards for which Prophet is looking for surviving data.
     pub fn seek(&mut self, shards: Vec<ShardId>) {
         self.sought = shards;
     }
 
-    /// A peer of a replica here has a later version of the shard's range.
+    /// Records that the sender of `message` has a newer epoch version than the local replica.
     pub fn hear_of_version(&mut self, message: &RaftMessage) {
         let version = self.behind.entry(message.shard).or_default();
         *version = message.epoch.version.max(*version);
     }
 
-    /// Forgets the replicas that have caught up, or have gone.
+    /// Stops tracking the lagging replicas that have caught up or no longer exist.
     pub fn forget_caught_up(&mut self, replicas: &Replicas) {
         self.behind
             .retain(|shard, version| replicas.descriptor(*shard).is_some_and(|own| own.epoch.version < *version));
     }
 
-    /// A leader sends a message for a replica that this store lacks.
+    /// Records that a shard without a local replica has a live leader, so that no recovery takes its keys.
     pub fn hear_of_leader(&mut self, message: &RaftMessage, now: Instant, config: &StoreConfig) {
         let group = &config.group;
         let lately = group.tick * group.election_ticks as u32 * LIVING_ELECTIONS;
@@ -97,7 +98,8 @@ impl Recoveries {
         }
     }
 
-    /// A shard that has a leader, and keys of one that is to go on. Keys of this store's own replicas are never taken.
+    /// Returns a shard with a live leader that overlaps a target of `recovery`. Local replicas need no check here,
+    /// because their keys are never taken.
     fn living_shard(&self, recovery: &Recovery, now: Instant) -> Option<ShardId> {
         let is_wanted = |range: &KeyRange| recovery.into.iter().any(|target| target.range.overlaps(range));
         self.living.iter().find(|(_, (range, until))| now < *until && is_wanted(range)).map(|(shard, _)| *shard)
@@ -105,19 +107,20 @@ impl Recoveries {
 }
 
 impl Store {
-    /// Whether the replica is from before a restore. It takes part in nothing, and stays even if its own log removes it,
-    /// since the other snapshots may lack its successor.
+    /// Returns whether `replica` predates the last restore. Such a replica does not participate in raft. It is kept
+    /// even if its own log removes it, because the volume snapshots of the other nodes may lack its successor.
     pub(in crate::store) fn is_fenced(&self, replica: ReplicaId) -> bool {
         replica < self.config.first_replica
     }
 
-    /// The replicas with data that know no leader, and the learners of the shards that Prophet seeks data of.
+    /// Returns the replicas with data that know no leader, and the learners of the shards that Prophet is trying to
+    /// recover.
     pub(in crate::store) fn leaderless(&self) -> Vec<Leaderless> {
         self.leaderless_or(|_| false)
     }
 
-    /// The replicas that a recovery has to know of. Beside the leaderless ones these are the followers that have missed a
-    /// split, since they may have the last rows of the other half.
+    /// Returns the replicas that Prophet must know about to plan a recovery. These are the leaderless ones, and the
+    /// followers that missed a split, since they may hold the last copy of the split-off keys.
     pub(in crate::store) fn for_recoveries(&self) -> Vec<Leaderless> {
         let is_seeking = !self.recoveries.sought().is_empty();
         planted!(IgnoreFollowerBehind, let is_seeking = false);
@@ -135,7 +138,8 @@ impl Store {
         found.take(Leaderless::MAX).collect()
     }
 
-    /// Whether the replica of `shard` has data, will have some soon, or cannot be asked.
+    /// Returns whether the replica of `shard` has data, is about to receive some, or is in a state in which that cannot
+    /// be determined.
     pub(in crate::store) fn has_data(&self, shard: ShardId) -> bool {
         match self.replicas.active(shard) {
             Some(group) => group.machine().is_some() || self.features.receiving.has(shard),
@@ -143,13 +147,14 @@ impl Store {
         }
     }
 
-    /// Whether there is no leader, or its store is silent. A learner never looks for another leader.
+    /// Returns whether `group` knows no leader, or the leader's store is unresponsive. The second case matters because
+    /// a learner never campaigns, and so keeps its old leader.
     fn is_leaderless(&self, group: &Group<KvMachine>) -> bool {
         let leader = group.machine().and_then(|machine| machine.shard().peer(group.leadership().0));
         leader.is_none_or(|leader| self.peers.lost.contains(&leader.store))
     }
 
-    /// Prophet's order. Repeating it changes nothing.
+    /// Starts the recovery that Prophet ordered. The order is idempotent.
     pub(in crate::store) fn recover(&mut self, recovery: Recovery) {
         let living = self.recoveries.living_shard(&recovery, self.now);
         planted!(TakeLivingKeys, let living = None);
@@ -188,8 +193,8 @@ impl Store {
         self.recoveries.pending.insert(recovery.shard, recovery);
     }
 
-    /// Whether the replica of `shard` has data for this recovery: it is the one that Prophet chose, or a split in the
-    /// log of that one created it.
+    /// Returns whether the replica of `shard` provides data for `recovery`: it is the replica that Prophet chose, or
+    /// was created by a split in that replica's log.
     fn is_source(&self, shard: ShardId, recovery: &Recovery) -> bool {
         let Some(group) = self.replicas.active(shard) else { return false };
         let Some(machine) = group.machine() else { return false };
@@ -199,14 +204,15 @@ impl Store {
         is_chosen && target.is_some_and(is_older) && (self.is_leaderless(group) || is_learner(group))
     }
 
-    /// Carries out the recoveries whose replicas have applied their logs.
+    /// Completes the recoveries whose source replicas have applied their logs, and those that start from an orphaned
+    /// range.
     pub(in crate::store) fn work_on_recoveries(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
         for (replica, target) in std::mem::take(&mut self.recoveries.from_remnants) {
             self.go_on_with_remnant(replica, target, batch)?;
         }
         for (id, recovery) in self.recoveries.pending.clone() {
             if self.replicas.quarantined(id).is_some() {
-                // Prophet chooses another replica.
+                // Abandon the recovery. Prophet will choose another replica.
                 self.recoveries.pending.remove(&id);
                 continue;
             }
@@ -214,7 +220,8 @@ impl Store {
                 Some(group) => !group.has_applied_all() && !self.claims().ends_before_merge(shard),
                 None => self.replicas.get(shard).is_some(),
             };
-            // A split in the log may have made shards that Prophet does not know.
+            // Wait for replicas that are being created: a split in the log may have produced shards that Prophet does
+            // not know.
             let is_splitting = !self.replicas.in_state(State::Creating).is_empty();
             if is_splitting || recovery.into.iter().map(|target| target.id).chain([id]).any(is_unfinished) {
                 continue;
@@ -234,7 +241,8 @@ impl Store {
         Ok(())
     }
 
-    /// Before `shard` begins empty: destroys a replica of its lost group that never got data.
+    /// Destroys a data-less replica of the lost raft group, if it blocks a recovery from recreating `shard` as an empty
+    /// shard.
     pub(in crate::store) fn make_way_for_empty(&mut self, shard: &Shard, batch: &mut Batch) {
         let replica = shard.peers[0].replica;
         let is_older = self.replicas.active(shard.id).is_some_and(|old| old.replica() < replica);
@@ -246,7 +254,7 @@ impl Store {
         }
     }
 
-    /// Destroys the replica of `source`, and creates one of each of `shards` over its rows.
+    /// Destroys the replica of `source`, and creates a replica for each of `shards` over its rows.
     fn replace_by_successors(
         &mut self,
         source: ShardId,
@@ -267,8 +275,8 @@ impl Store {
         Ok(())
     }
 
-    /// Creates a replica of `target` over the remnant of `replica`, unless something is in its way. Prophet repeats the
-    /// order.
+    /// Creates a replica of `target` over the orphaned range that `replica` left behind. Does nothing if another
+    /// replica or owner conflicts with it; Prophet will repeat the order.
     fn go_on_with_remnant(&mut self, replica: ReplicaId, target: Shard, batch: &mut Batch) -> Result<(), EngineError> {
         let Some(remnant) = self.keys.remnants.at_start_of(&target.range, replica) else { return Ok(()) };
         let shared = remnant.range().shared_with(&target.range).expect("it has the first key");
@@ -284,8 +292,8 @@ impl Store {
         Ok(())
     }
 
-    /// Creates the only replica of `target` over those of the `rows` that it shares with them. Their group has ended at
-    /// the term and the index in `end`.
+    /// Creates the only replica of the target shard, over the part of `rows` that lies in its range. `end` is the last
+    /// term and index of the raft group that held the rows.
     fn create_successor(
         &mut self,
         rows: &Remnant,
@@ -294,7 +302,7 @@ impl Store {
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
         let machine = &KvMachine::decode(&rows.machine)?;
-        // A split in the log may have taken keys away that Prophet did not know of, or the log lacks a merge.
+        // The ranges may differ: the log may contain a split that Prophet did not know about, or may lack a merge.
         let shared = range.shared_with(rows.range()).expect("the source was found by these keys");
         let epoch = Epoch { version: epoch.version + u64::from(shared != range), ..epoch };
         let sums = match shared == machine.shard().range {
@@ -304,7 +312,7 @@ impl Store {
         let (peer, shard) = (peers[0], Shard { id, range: shared, epoch, peers });
         let voters = Some(vec![peer.replica]);
         self.out.facts.push(Fact::Described { replica: peer.replica, shard: shard.clone(), voters });
-        // A replica of that shard may be here already, without data.
+        // Replace any replica of the target shard that already exists here without data.
         if self.replicas.active(id).is_some() {
             let replica = self.erase(id, batch).replica();
             self.write_tombstone(id, replica, batch);
@@ -325,7 +333,8 @@ impl Store {
     }
 }
 
-/// Whether the replica is no voter. It does not notice that its leader has stepped down, since no candidate asks it.
+/// Returns whether the replica is not a voter. A learner does not notice that its leader has stepped down, because
+/// candidates send it no vote requests.
 fn is_learner(group: &Group<KvMachine>) -> bool {
     planted!(HideLearnerData, return false);
     group.machine().is_some_and(|machine| machine.shard().voters().all(|peer| peer.replica != group.replica()))

@@ -1,11 +1,12 @@
-//! Splits of the shards that this store leads: choose a key, get ids from Prophet, propose the preparation, count the
-//! rows left of the key, propose the split. [`crate::shard`] says why there are two commands.
+//! Splits the shards that this store leads. A split job chooses a key, gets ids from Prophet, proposes `PrepareSplit`,
+//! computes the stats of the rows left of the key, and proposes `Split`. [`crate::shard`] explains why there are two
+//! commands.
 //!
-//! A job continues while its replica leads and the range stays the same. Otherwise, and when it takes too long, it is
-//! dropped and begun again later. That is always safe: a preparation without its split has no effect.
+//! A job continues as long as its replica is the leader and the range is unchanged. Otherwise, or on a timeout, the job
+//! is dropped and retried later. That is always safe, because `PrepareSplit` has no effect without its `Split`.
 //!
-//! Invariant: all jobs together read a limited number of rows in a turn, so that a large shard does not hold up the
-//! store (asserted).
+//! Invariant: all jobs together read a limited number of rows per turn, so that a large shard does not stall the store
+//! (asserted).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -33,77 +34,80 @@ use crate::{
     wire::{Answer, DataReply, Refusal, RefusalCause, Written},
 };
 
-/// Bytes of rows that one turn reads.
+/// The bytes of rows that all split jobs together read per turn.
 pub const SLICE_BYTES: Threshold<u64> = threshold!("split-slice-bytes", 256 << 10);
-/// Jobs at once. More shards wait.
+/// The maximum number of concurrent split jobs. Further oversized shards wait.
 const JOBS_MAX: Threshold<usize> = threshold!("split-jobs", 64);
-/// A job that waits for longer is dropped.
+/// A split job is dropped if it waits longer than this for Prophet or for a proposal.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// The pause before a failed split is tried again.
+/// The delay before a failed split is retried.
 const PAUSE: Duration = Duration::from_secs(2);
 
-/// The new shard and its replicas.
+/// The ids that Prophet allocated for the new shard and its replicas.
 type Ids = (ShardId, Vec<ReplicaId>);
 
 enum Stage {
-    /// Searches a key near the middle.
+    /// Scanning the shard for a split key near the middle of its data.
     Searching(Option<Scan>),
-    /// Has a key from Prophet or from a bulk load. A turn makes a legal boundary of it.
+    /// Prophet or a bulk load supplied the key. The next turn adjusts it to a legal boundary.
     Chosen,
-    /// Waits for Prophet's ids.
+    /// Waiting for Prophet to allocate ids.
     Asking,
-    /// Has the ids. A turn proposes the preparation, unless writes are paused for a cut.
+    /// The ids have arrived. The next turn proposes `PrepareSplit`, unless a consistent snapshot has paused writes.
     Named(Ids),
-    /// Waits for `PrepareSplit`.
+    /// Waiting for the outcome of the `PrepareSplit` proposal.
     Preparing(Ids),
-    /// Counts the rows left of the key. `Sums` are the changes between the preparation and the view, to be subtracted.
+    /// Computing the stats of the rows left of the split key. The `Sums` are the changes between `PrepareSplit` and the
+    /// scanned view, which must be subtracted.
     Counting(Ids, Option<(Scan, Sums)>),
-    /// Waits for `Split`, which creates this shard.
+    /// Waiting for the outcome of the `Split` proposal, which creates the given shard.
     Splitting(ShardId),
 }
 
+/// The state of one split, on the leader of the shard.
 struct Job {
     epoch: Epoch,
     key: Option<Bytes>,
     stage: Stage,
     since: Instant,
-    /// The administrator's request; `None` if the shard was too large or too busy.
+    /// The administrator's request to respond to, or `None` for an automatic split by size or load.
     ticket: Option<Ticket>,
-    /// Whether the new boundary is to stay, however small the shards are.
+    /// Whether the new boundary is pinned, so that it is never merged away automatically, however small the shards are.
     pins: bool,
-    /// The token of the proposal that the job waits for.
+    /// The token of the proposal whose outcome the job is waiting for.
     proposal: Option<u64>,
 }
 
 impl Job {
-    /// Whether it goes on in a turn, and waits for no answer.
+    /// Returns whether the job can advance in a turn, rather than waiting for a response.
     fn is_due(&self) -> bool {
         matches!(self.stage, Stage::Searching(_) | Stage::Chosen | Stage::Named(_) | Stage::Counting(..))
     }
 }
 
-/// Rows of a view, read in slices.
+/// An incremental scan that accumulates the stats of a key range, from a single view.
 struct Scan {
     view: View,
     range: KeyRange,
     sums: Sums,
-    /// The number of clients' keys that are counted, and the last of them.
+    /// The number of client keys counted so far.
     keys: usize,
+    /// The last client key that was counted.
     last: Vec<u8>,
 }
 
-/// How far a scan got.
+/// The result of one increment of a split's scan.
 #[derive(PartialEq)]
 enum Progress {
-    /// The budget is used up.
+    /// The turn's budget is exhausted, and rows may remain.
     More,
-    /// `stop` has given this boundary.
+    /// The stop condition returned this split boundary.
     Stopped(Vec<u8>),
-    /// All rows are counted.
+    /// The scan has reached the end of its range.
     Over,
 }
 
-/// Gives a boundary for the next key of a client, if a scan is to stop there.
+/// A scan's stop condition. It is called with each client key, and returns a split boundary to stop the scan there.
 type Stop<'a> = &'a dyn Fn(&Scan, &[u8]) -> Result<Option<Vec<u8>>, EngineError>;
 
 impl Scan {
@@ -111,11 +115,11 @@ impl Scan {
         Scan { view: view.clone(), range, sums: Sums::default(), keys: 0, last: Vec::new() }
     }
 
-    /// Reads rows until `stop` gives a boundary, the budget is used up, or none is left.
+    /// Reads rows until `stop` returns a boundary, the budget is exhausted, or the range ends.
     fn read(&mut self, budget: &mut Budget, stop: Stop) -> Result<Progress, EngineError> {
         let mut counted = None;
         let progress = self.read_rows(budget, stop, &mut counted);
-        // The next slice begins after this key, also if this one has ended at a cold row.
+        // Resume after the last counted key, even if this call failed on an uncached row.
         if let Some(key) = counted {
             self.range.start = key;
             self.range.start.push(0);
@@ -123,7 +127,7 @@ impl Scan {
         progress
     }
 
-    /// As [`Self::read`]. `counted` gets the key of the last row that it has counted.
+    /// Runs the scan loop of [`Self::read`], and stores the key of the last counted row in `counted`.
     fn read_rows(
         &mut self,
         budget: &mut Budget,
@@ -132,7 +136,8 @@ impl Scan {
     ) -> Result<Progress, EngineError> {
         for row in Head::scan(&self.view, &self.range.start, &self.range.end)? {
             let (key, Head { row, sums, bytes }) = row?;
-            // Each transaction has another primary lock, so splits at private rows would leave empty shards without end.
+            // Never split at an internal row. Each transaction has a new primary lock, so such splits would produce
+            // empty shards endlessly.
             if !row.is_private(&key) {
                 if let Some(boundary) = stop(self, &key)? {
                     return Ok(Progress::Stopped(boundary));
@@ -152,30 +157,33 @@ impl Scan {
     }
 }
 
-/// The splits of a store.
+/// The splits in progress for the shards that this store leads.
 #[derive(Default)]
 pub struct Splits {
     jobs: BTreeMap<ShardId, Job>,
-    /// New shards of splits that this store proposed, from the result of the proposal until the same turn creates them.
+    /// The new shards of splits that this store proposed. An entry lives from the proposal's outcome until the same
+    /// turn creates the replica.
     decided: BTreeSet<ShardId>,
-    /// Shards that could not be split, and when to try again.
+    /// Shards whose split failed, each with the earliest time for a retry.
     not_before: BTreeMap<ShardId, Instant>,
-    /// Shards with a single key, and their sums then. They are looked at again when the sums change.
+    /// Shards that cannot be split because they hold a single key, with their stats at that time. They are scanned
+    /// again once the stats change.
     single: BTreeMap<ShardId, Sums>,
 }
 
 impl Splits {
-    /// The number of splits under way.
+    /// Returns the amount of pending split work: jobs, their proposals, and applied splits whose replica is not created
+    /// yet.
     pub fn len(&self) -> usize {
         self.jobs.len() + self.jobs.values().filter(|job| job.proposal.is_some()).count() + self.decided.len()
     }
 
-    /// Whether `shard` is being split.
+    /// Returns whether `shard` is being split.
     pub fn has(&self, shard: ShardId) -> bool {
         self.jobs.contains_key(&shard)
     }
 
-    /// Begins to split shards over their capacity, and drops jobs that take too long.
+    /// Starts splitting the shards that exceed their capacity, and drops the jobs that have timed out.
     pub fn tick(&mut self, is_merging: impl Fn(ShardId) -> bool, cx: &mut Context) {
         let now = cx.now;
         self.not_before.retain(|_, until| *until > now);
@@ -204,8 +212,8 @@ impl Splits {
         }
     }
 
-    /// Splits a shard at `key` for the administrator with this ticket, or for Prophet. A boundary that the
-    /// administrator `pins` is exactly that key, and any other becomes [a legal one](legal_boundary).
+    /// Starts splitting `shard` at `key`, for the administrator with `ticket` or for Prophet. If `pins` is set, the
+    /// boundary is exactly `key`. Otherwise it is adjusted to [a legal boundary](legal_boundary).
     pub fn split_at(
         &mut self,
         ticket: Option<Ticket>,
@@ -243,17 +251,18 @@ impl Splits {
         Ok(())
     }
 
-    /// Prophet's answer to [`Send::AskSplitIds`].
+    /// Handles Prophet's response to [`Send::AskSplitIds`].
     pub fn take_ids(&mut self, shard: ShardId, ids: Option<Ids>, cx: &mut Context) {
         let Some(job) = self.jobs.get_mut(&shard).filter(|job| matches!(job.stage, Stage::Asking)) else { return };
-        // A new shard has no replica here yet.
+        // Reject ids that are already in use: a new shard cannot have a replica on this store yet.
         match ids.filter(|(new, _)| cx.replicas.get(*new).is_none()) {
             Some(ids) => job.stage = Stage::Named(ids),
             None => self.end(shard, Refusal::unavailable("Prophet gives no ids for a split just now".into()), cx),
         }
     }
 
-    /// The job's command was proposed under `token`, or refused.
+    /// Records that the job's command was proposed under `token`. `None` means that the proposal was rejected, which
+    /// ends the job.
     pub fn proposed(&mut self, shard: ShardId, token: Option<u64>, cx: &mut Context) {
         if token.is_none() {
             return self.end(shard, Refusal::unavailable(format!("{shard} takes no proposals just now")), cx);
@@ -264,7 +273,7 @@ impl Splits {
         job.proposal = token;
     }
 
-    /// The result of a proposal.
+    /// Handles the outcome of a `PrepareSplit` or `Split` proposal.
     pub fn outcome(&mut self, shard: ShardId, token: u64, outcome: &Outcome<Reply>, cx: &mut Context) {
         // A late outcome of a dropped job must not advance the shard's next job.
         let Some(job) = self.jobs.get_mut(&shard).filter(|job| job.proposal == Some(token)) else { return };
@@ -290,10 +299,11 @@ impl Splits {
         }
     }
 
+    /// Drops the split job of `shard`, delays its retry, and responds to the administrator with `refusal`.
     pub fn end(&mut self, shard: ShardId, refusal: Refusal, cx: &mut Context) {
         let Some(job) = self.jobs.remove(&shard) else { return };
         self.not_before.insert(shard, cx.now + PAUSE);
-        // The proposed split may still be applied.
+        // Report an unknown outcome if `Split` is already proposed, because it may still be applied.
         let reply = match job.stage {
             Stage::Splitting(_) if job.proposal.is_some() => {
                 DataReply::Unknown("the split was not decided in time".into())
@@ -303,12 +313,12 @@ impl Splits {
         cx.out.send_before_commit.extend(job.ticket.map(|ticket| Send::Reply { ticket, reply }));
     }
 
-    /// The shards whose jobs have rows to read, or a command to propose.
+    /// Returns the shards whose split jobs have rows to read or a command to propose.
     pub fn due(&self) -> Vec<ShardId> {
         self.jobs.iter().filter(|(_, job)| job.is_due()).map(|(shard, _)| *shard).collect()
     }
 
-    /// The view whose rows the job of `shard` reads, once it has begun.
+    /// Returns the view that the split job of `shard` is scanning, if it has started a scan.
     pub fn view_of(&self, shard: ShardId) -> Option<&View> {
         match &self.jobs.get(&shard)?.stage {
             Stage::Searching(Some(scan)) | Stage::Counting(_, Some((scan, _))) => Some(&scan.view),
@@ -316,8 +326,8 @@ impl Splits {
         }
     }
 
-    /// Goes on with the job of a shard that is due. Gives the command to propose: the preparation once the job has its
-    /// ids, and the split once all rows left of its key are counted.
+    /// Advances the split job of `shard`, and returns the command to propose, if any: `PrepareSplit` once the job has
+    /// its ids, and `Split` once all rows left of the key are counted.
     pub fn advance(
         &mut self,
         shard: ShardId,
@@ -341,7 +351,7 @@ impl Splits {
         self.count(shard, view, budget, cx)
     }
 
-    /// Finds the boundary, and asks Prophet for ids.
+    /// Determines the split key, and then requests ids from Prophet.
     fn search(
         &mut self,
         shard: ShardId,
@@ -385,6 +395,7 @@ impl Splits {
         Ok(())
     }
 
+    /// Counts the rows left of the split key within `budget`, and returns the `Split` command once all are counted.
     fn count(
         &mut self,
         shard: ShardId,
@@ -397,7 +408,7 @@ impl Splits {
         if scan.is_none() {
             let Some(row) = GroupRow::read(view, shard)? else { return Ok(None) };
             let machine = KvMachine::decode(&row.machine)?;
-            // The preparation is committed, but may not be in this view yet.
+            // `PrepareSplit` is committed, but may not be visible in this view yet.
             let Some(ours) = machine.preparation().filter(|preparation| preparation.shard == ids.0) else {
                 return Ok(None);
             };
@@ -416,7 +427,7 @@ impl Splits {
         Ok(Some(Command::Split { epoch, shard: new, replicas, left, is_pinned }))
     }
 
-    /// Whether this store proposed the split that creates `new`. True only once.
+    /// Returns whether this store proposed the split that creates the shard `new`. Returns true only once per split.
     pub fn take_decided(&mut self, new: ShardId) -> bool {
         self.decided.remove(&new)
     }

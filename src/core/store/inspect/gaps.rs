@@ -1,24 +1,25 @@
-//! Reads all users' rows of a damaged file that can be read. The keys of a damaged page are not known, so the first key
-//! behind it is found by trying.
+//! Reads all user rows that are still readable in a corrupt file. The keys on a corrupt page are unknown, so the first
+//! readable key after the page is found by probing.
 
 use bytes::Bytes;
 
 use crate::engine::{EngineError, Table, View};
 
-/// Halvings of the distance between a key that fails and one that works. They tell keys apart that agree in up to 32
-/// bytes from their first difference on.
+/// The number of bisection steps between an unreadable key and a readable one. This distinguishes keys that agree in up
+/// to 32 bytes after the first byte in which the two bounds differ.
 const HALVINGS_MAX: usize = 256;
 
-/// A result of the scan.
+/// An item produced by a scan of a corrupt file.
 pub enum Found {
     Row(Vec<u8>, Bytes),
-    /// The value of this key is damaged.
+    /// The value of this key is corrupt.
     Damaged(Bytes),
-    /// The keys from the first one up to the second cannot be read. An empty key is no limit.
+    /// The keys from the first bound up to the second are unreadable. An empty key means unbounded.
     Gap(Vec<u8>, Vec<u8>),
 }
 
-/// Gives `take` all that is found, ascending, and returns a view that can still be read. `open` gives a new one.
+/// Passes all rows, corrupt values and unreadable gaps to `take` in key order, and returns a view that is still usable.
+/// A view is unusable after a corrupt page, so `open` must reopen the file and return a new one.
 pub fn read_around_damage(
     view: View,
     open: &mut dyn FnMut() -> Result<View, EngineError>,
@@ -41,7 +42,7 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    /// Reads up to the end or to an error. `from` follows the last key.
+    /// Scans from `from` to the end of the table or the first error, advancing `from` past each key that it reads.
     fn scan(&self, from: &mut Vec<u8>, take: &mut impl FnMut(Found)) -> Result<(), EngineError> {
         for row in self.view.scan(Table::Data, from, &[])? {
             let (next, found) = match row {
@@ -55,7 +56,7 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// Whether a scan from `key` gets its first row.
+    /// Returns whether a scan that starts at `key` can read its first row. Reopens the view if it cannot.
     fn can_begin_at(&mut self, key: &[u8]) -> Result<bool, EngineError> {
         let first = self.view.scan(Table::Data, key, &[]).and_then(|mut rows| rows.next().transpose());
         let can_begin = matches!(first, Ok(_) | Err(EngineError::DamagedValue(_)));
@@ -65,8 +66,8 @@ impl Reader<'_> {
         Ok(can_begin)
     }
 
-    /// The first key after `start` at which a scan can begin. The steps grow, so that no second gap is taken for this
-    /// one.
+    /// Returns the first key after `start` at which a scan can begin, or `None` if there is none. The probe starts with
+    /// small steps and doubles them, so that it does not jump over readable rows into a second gap.
     fn behind_gap(&mut self, start: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
         let mut failing = if start.is_empty() { vec![0] } else { start.to_vec() };
         for length in (1..=failing.len()).rev() {
@@ -92,7 +93,7 @@ impl Reader<'_> {
     }
 }
 
-/// The key halfway between two others, which are taken for fractions of base 256.
+/// Returns the key halfway between `low` and `high`, treating keys as base-256 fractions.
 fn middle(low: &[u8], high: &[u8]) -> Vec<u8> {
     let digit = |key: &[u8], place: usize| u16::from(key.get(place).copied().unwrap_or(0));
     let mut sums: Vec<u16> = (0..=low.len().max(high.len())).map(|at| digit(low, at) + digit(high, at)).collect();

@@ -1,9 +1,9 @@
-//! Checks the data of a stopped node. It reads every row once and writes nothing.
+//! Checks the consistency of a stopped node's data. The inspection reads every row once and writes nothing.
 //!
-//! It checks that:
-//! - every row lies in the range of one replica, or in one that is kept or still to be swept, and these ranges do not overlap;
-//! - the sums of each replica match its rows;
-//! - each log and hard state has a replica.
+//! The inspection verifies that:
+//! - every row lies in the range of a replica, an orphaned range or a garbage range, and these ranges do not overlap;
+//! - the stats of each replica match its rows;
+//! - each raft log and hard state belongs to a replica.
 
 mod gaps;
 pub mod rehearse;
@@ -23,37 +23,37 @@ use crate::{
     wire::decode,
 };
 
-/// Faults that are described. Further ones are only counted.
+/// The maximum number of inconsistencies that are described. Further ones are only counted.
 const FAULTS_SHOWN: usize = 20;
 
-/// The result.
+/// The result of [`inspect`]: counts of replicas and rows, and the inconsistencies found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Inspection {
-    /// Replicas with data.
+    /// The number of replicas with data.
     pub replicas: u64,
-    /// Replicas that wait for their first snapshot.
+    /// The number of replicas that are waiting for their first snapshot.
     pub waiting: u64,
-    /// Replicas whose rows a snapshot is replacing. Their rows are counted but not checked.
+    /// The number of replicas that are installing a snapshot. Their rows are counted but not verified.
     pub installing: u64,
-    /// Rows in their ranges.
+    /// The number of rows in the ranges of replicas that are installing a snapshot.
     pub installing_rows: u64,
-    /// Shards with a tombstone.
+    /// The number of shards with a tombstone.
     pub tombstones: u64,
-    /// Rows in the range of a replica.
+    /// The number of rows that belong to a replica with data.
     pub rows: u64,
-    /// Bytes of their keys and values.
+    /// The total size of the keys and values that belong to replicas, in bytes.
     pub bytes: u64,
-    /// Ranges of destroyed replicas that are still to be swept.
+    /// The number of ranges of destroyed replicas that still have to be deleted.
     pub garbage_ranges: u64,
-    /// Rows in them.
+    /// The number of rows in ranges that still have to be deleted.
     pub garbage_rows: u64,
-    /// Rows of former replicas that are kept, since no other copy of them is known.
+    /// The number of rows in orphaned ranges, which are kept because no other copy is known.
     pub remnant_rows: u64,
-    /// Rows without an owner.
+    /// The number of rows that lie in no known range. Any such row is an inconsistency.
     pub orphans: u64,
-    /// Contradictions.
+    /// Descriptions of the first inconsistencies found.
     pub faults: Vec<String>,
-    /// The number of further contradictions.
+    /// The number of further inconsistencies, which `faults` does not describe.
     pub faults_untold: u64,
 }
 
@@ -67,19 +67,19 @@ impl Inspection {
     }
 }
 
-/// The owner of a range.
+/// The owner of a key range, as found on disk.
 pub(super) enum Owner {
-    /// A replica, with the sums that it has counted.
+    /// A replica with data, and its stored stats.
     Replica(ShardId, Sums),
     /// A replica whose rows a snapshot is replacing.
     Installing,
-    /// A destroyed replica.
+    /// A destroyed replica whose rows still have to be deleted.
     Garbage,
-    /// A former replica whose rows are kept.
+    /// A former replica whose rows are kept as an orphaned range.
     Remnant,
 }
 
-/// Checks all rows of `view`.
+/// Checks all rows of `view` for consistency with the replicas' metadata.
 pub fn inspect(view: &View) -> Result<Inspection, EngineError> {
     let mut found = Inspection { tombstones: count(view, Table::Tombstone)?, ..Inspection::default() };
     let owners = owners(view, &mut found)?;
@@ -89,7 +89,7 @@ pub fn inspect(view: &View) -> Result<Inspection, EngineError> {
     Ok(found)
 }
 
-/// Each replica has the client sessions that it has counted, and no others are left.
+/// Checks that each replica's stored client sessions match its count, and that no sessions are left without a replica.
 fn inspect_sessions(view: &View, found: &mut Inspection) -> Result<(), EngineError> {
     let mut unowned = shards_with_sessions(view)?;
     for row in view.scan(Table::Group, &[], &[])? {
@@ -102,7 +102,7 @@ fn inspect_sessions(view: &View, found: &mut Inspection) -> Result<(), EngineErr
                 }
             }
             Ok(_) => continue,
-            // The unreadable replica is a fault already.
+            // The unreadable replica was already reported as an inconsistency.
             Err(_) => {}
         }
         unowned.remove(&shard);
@@ -117,7 +117,7 @@ fn count(view: &View, table: Table) -> Result<u64, EngineError> {
     view.scan(table, &[], &[])?.try_fold(0, |sum, row| row.map(|_| sum + 1))
 }
 
-/// All ranges with an owner, ascending.
+/// Returns all key ranges that have an owner, in key order. Counts the owners and records inconsistencies in `found`.
 pub(super) fn owners(view: &View, found: &mut Inspection) -> Result<Vec<(KeyRange, Owner)>, EngineError> {
     let (mut held, mut owners) = (Ranges::default(), BTreeMap::new());
     for row in view.scan(Table::Group, &[], &[])? {
@@ -129,7 +129,8 @@ pub(super) fn owners(view: &View, found: &mut Inspection) -> Result<Vec<(KeyRang
         };
         let (range, owner) = match (replica(shard, &row), installing) {
             (Ok(Some(machine)), Some(installing)) => {
-                // Both ranges begin at the same key. The new one is the longer one if the snapshot skips a merge.
+                // Both ranges start at the same key. The snapshot's range is the longer one if the snapshot skips a
+                // merge.
                 let old = &machine.shard().range;
                 (installing.range().filter(|new| new.covers(old)).unwrap_or(old).clone(), Owner::Installing)
             }
@@ -168,7 +169,8 @@ pub(super) fn owners(view: &View, found: &mut Inspection) -> Result<Vec<(KeyRang
         }
         owners.insert(range.start.clone(), (range.clone(), Owner::Garbage));
     }
-    // An installation still counts with its old keys, and an unfinished snapshot may lie in a remnant without rows.
+    // Orphaned ranges may legally overlap other owners: an installing replica is still listed with its old range, and
+    // an unfinished snapshot may lie in an orphaned range that has no rows.
     let taken: Vec<_> = owners.values().map(|(range, _)| range.clone()).collect();
     for range in Remnants::open(view)?.ranges() {
         let replica = owners.values().find(|(held, owner)| matches!(owner, Owner::Replica(..)) && held.overlaps(range));
@@ -185,7 +187,8 @@ pub(super) fn owners(view: &View, found: &mut Inspection) -> Result<Vec<(KeyRang
     Ok(owners.into_values().collect())
 }
 
-/// `None` if it waits for its first snapshot.
+/// Decodes the state machine from a replica's metadata `row`. Returns `None` if the replica is waiting for its first
+/// snapshot.
 fn replica(shard: ShardId, row: &[u8]) -> Result<Option<KvMachine>, EngineError> {
     let row: GroupRow = decode(row)?;
     if !row.is_initialised() {
@@ -243,7 +246,7 @@ fn skip_orphans<V>(
     found: &mut Inspection,
     is_before: impl Fn(&[u8]) -> bool,
 ) -> Result<(), EngineError> {
-    // An error counts as a row here, so that it is returned.
+    // Consume errors too, so that they are returned to the caller.
     while let Some(row) = rows.next_if(|row| row.as_ref().map_or(true, |(key, _)| is_before(key))) {
         let (key, _) = row?;
         if found.orphans == 0 {

@@ -1,5 +1,6 @@
-//! Finds a row that a replica has only in its log. A replica that is stalled at one damaged value may have the last
-//! copy of another one in the entries behind it, and the snapshot that would end its stall needs that very copy.
+//! Finds a row that exists only in a replica's unapplied log entries. A replica that is stalled on one corrupt value
+//! may hold the last copy of another value in later entries, and the snapshot that would unblock the replica needs that
+//! very copy.
 
 use std::collections::BTreeSet;
 
@@ -18,18 +19,20 @@ use crate::{
 /// The result of [`rehearse`].
 #[derive(Debug, PartialEq, Eq)]
 pub enum Rehearsed {
-    /// The row with the hash.
+    /// The row that matches the requested hash.
     Found(Bytes),
-    /// No command that could be applied writes the row.
+    /// None of the commands that could be applied writes the row.
     Missing {
-        /// The keys whose damaged values kept commands from being applied. Their repair may still lead to the row.
+        /// The keys whose corrupt values prevented commands from being applied. Repairing them may still yield the row.
         blocked_by: BTreeSet<Bytes>,
     },
 }
 
-/// Applies the rest of the log of `shard` to a batch that is never committed, until `key` has the row with this `hash`.
-/// Commands that need a damaged value are left out. That may lead to wrong rows, which the hash rules out. It also
-/// shifts the versions, so each row is tried with the `start` of the right one.
+/// Replays the unapplied log of `shard` into a batch that is never committed, until the row of `key` matches `hash`.
+///
+/// Commands that need a corrupt value are skipped. Skipping may produce wrong rows, which the hash rules out. It also
+/// shifts the versions, so the first bytes of each candidate row are replaced with `start`, taken from the wanted row,
+/// before hashing.
 pub fn rehearse(view: &View, shard: ShardId, key: &[u8], hash: u64, start: &[u8]) -> Result<Rehearsed, EngineError> {
     let mut blocked_by = BTreeSet::new();
     planted!(MissCopyInLog, return Ok(Rehearsed::Missing { blocked_by }));
@@ -43,7 +46,7 @@ pub fn rehearse(view: &View, shard: ShardId, key: &[u8], hash: u64, start: &[u8]
         let has_key = match &command {
             Command::Write(write, _) => write.key == key,
             Command::Txn(..) | Command::Expire { .. } => true,
-            // The others write no value, and rely on sums that a command which is left out has not changed.
+            // Other commands write no values, and depend on shard stats that skipped commands may have left wrong.
             _ => continue,
         };
         let (before, savepoint) = (machine.row(), batch.savepoint());

@@ -1,4 +1,4 @@
-//! Reads the users' rows of a stopped store.
+//! Extracts the user rows from the files of a stopped store.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -20,36 +20,38 @@ use crate::{
 /// The TTL of a rescued row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RescuedTtl {
-    /// The milliseconds that were left at the last time that its replica has applied.
+    /// The remaining TTL in milliseconds, as of the last shard time that the replica applied.
     pub millis: u64,
-    /// The Unix time in milliseconds from which they count. Each replica has its own, since one may lag far behind.
+    /// The Unix time in milliseconds from which `millis` counts. Each replica has its own, since one may lag far
+    /// behind.
     pub stamp: Option<u64>,
 }
 
-/// A row of a stopped store.
+/// An item extracted from the files of a stopped store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Rescued {
-    /// A row of a replica.
+    /// The key, value and TTL of a row that belongs to a replica.
     Row(Vec<u8>, Bytes, Option<RescuedTtl>),
-    /// A row that a snapshot was replacing, or whose replica was destroyed or cannot be read. The key may have been
-    /// changed or deleted since.
+    /// A row that may be stale: a snapshot was replacing it, or its replica was destroyed or is unreadable. The key may
+    /// have been changed or deleted since.
     Doubtful(Vec<u8>, Bytes),
-    /// A write that stands only in the raft log or in a primary lock; `None` deletes the key. It may have been
-    /// acknowledged or not, and may have had a condition.
+    /// A write that exists only in the raft log or in a primary lock. A `None` value deletes the key. The write may or
+    /// may not have been acknowledged, and may have been conditional.
     Logged(Bytes, Option<Bytes>),
-    /// A key whose value is damaged.
+    /// A key whose value is corrupt.
     Damaged(Bytes),
-    /// The rows between these two keys cannot be read, since a page is damaged. An empty key is no limit.
+    /// The rows between these two keys are unreadable because of a corrupt page. An empty key means unbounded.
     Gap(Vec<u8>, Vec<u8>),
 }
 
-/// Gives `take` all rows of `view` in the order of their keys, then the writes in primary locks and raft logs that
-/// may not be applied.
+/// Passes all rows of `view` to `take` in key order, followed by the writes in primary locks and raft logs that may not
+/// have been applied.
 pub fn rescue(view: &View, take: impl FnMut(Rescued)) -> Result<(), EngineError> {
     rescue_with(|| Ok(view.clone()), take)
 }
 
-/// As [`rescue`], and goes on behind a damaged page. redb reads nothing after one, so `open` opens the file anew.
+/// Extracts rows like [`rescue`], but continues after a corrupt page. redb refuses all reads after such a page, so
+/// `open` must reopen the file.
 pub fn rescue_with(
     mut open: impl FnMut() -> Result<View, EngineError>,
     mut take: impl FnMut(Rescued),
@@ -58,7 +60,7 @@ pub fn rescue_with(
     let owners = owners(view, &mut Inspection::default())?;
     let mut committed = Vec::new();
     let mut deleting = Vec::new();
-    // The time and the stamp of each replica.
+    // Each replica's shard time and the corresponding Unix time, for computing the remaining TTLs.
     let mut times = BTreeMap::new();
     for row in view.scan(Table::Group, &[], &[])? {
         let machine = decode::<GroupRow>(&row?.1).and_then(|group| KvMachine::decode(&group.machine));
@@ -116,7 +118,8 @@ pub fn rescue_with(
                     }
                     _ => {}
                 },
-                // The store may have destroyed the replica that had these rows.
+                // Rescue the rows of a merged shard too: the store may already have destroyed the replica that held
+                // them.
                 Command::Absorb { right, .. } => {
                     for (key, row) in right.rows {
                         Row::decode(&row)?
@@ -125,7 +128,7 @@ pub fn rescue_with(
                             .for_each(|own| take(Rescued::Logged(key.clone(), Some(own.value))));
                     }
                 }
-                // Other edits have nothing to show without the old value.
+                // Other edits depend on the old value, so they yield no value by themselves.
                 _ => {}
             }
         }

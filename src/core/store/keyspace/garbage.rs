@@ -1,12 +1,13 @@
-//! Rows of destroyed replicas. Each turn removes a slice of them, so that a large replica does not hold up the store.
-//! The list is durable. A range stays occupied until it is empty, so that a new replica does not take old rows for its
-//! own.
+//! Garbage collection for the rows of destroyed replicas. Each turn deletes (*sweeps*) a limited number of rows, so
+//! that a large replica does not stall the store. The list of garbage ranges is persisted. A range stays occupied until
+//! it is empty, so that a new replica cannot mistake old rows for its own.
 //!
-//! If the keys of a destroyed replica could not be read, all rows without an owner are removed in the end. So are
-//! the rows that a replica loses when a snapshot skips a split, but those are [spared](Garbage::spare) at first.
+//! If the key range of a destroyed replica is unreadable, all rows without an owner are eventually deleted. The same
+//! happens to the rows that a replica loses when a snapshot skips a split, but those are [spared](Garbage::spare) for a
+//! grace period first.
 //!
-//! Invariant: a range becomes garbage in the batch that removes its owner. That of an unfinished snapshot is garbage on
-//! the disk from its first row on (check R).
+//! Invariant: a range becomes garbage in the batch that removes its owner. The range of an unfinished snapshot is
+//! marked as garbage on disk from its first row on (check R).
 
 use std::collections::BTreeMap;
 
@@ -21,26 +22,29 @@ use crate::{
     wire::{decode, encode},
 };
 
-/// The shard that owned the rows, and how they became garbage.
+/// Identifies a garbage range: the shard that owned the rows, and how they became garbage.
 type Owner = (ShardId, Origin);
 
-/// Rows are spared for so many election timeouts, and so many times as long while a replica waits for its data.
+/// The grace period before unowned rows are deleted, in election timeouts.
 const SPARED_ELECTIONS: u64 = 4;
+/// The factor by which the grace period for unowned rows grows while a replica is waiting for a snapshot.
 const WAITING_FACTOR: u64 = 16;
 
-/// The ranges that are still to be swept.
+/// The key ranges whose rows still have to be deleted.
 #[derive(Default)]
 pub struct Garbage {
-    /// `None` if the range is not known. On disk that is an empty row.
+    /// The garbage ranges. `None` stands for an unknown range, which is stored on disk as an empty value.
     ranges: BTreeMap<Owner, Option<KeyRange>>,
-    /// Where the last sweep ended. The removed rows before it would slow down the next one.
+    /// The position at which the last sweep stopped. Resuming there avoids scanning past the rows that were just
+    /// deleted.
     next: Option<(Owner, Vec<u8>)>,
-    /// The ticks for which rows without an owner stay, if a replica waits for its data all that time.
+    /// The remaining grace period for unowned rows, in ticks. It runs down `WAITING_FACTOR` times faster when no
+    /// replica is waiting for a snapshot.
     spared_ticks: u64,
 }
 
 impl Garbage {
-    /// The garbage on disk.
+    /// Loads the persisted garbage ranges from `view`.
     pub fn open(view: &View) -> Result<Garbage, EngineError> {
         let mut ranges = BTreeMap::new();
         for row in view.scan(Table::Garbage, &[], &[])? {
@@ -52,31 +56,33 @@ impl Garbage {
         Ok(Garbage { ranges, next: None, spared_ticks: 0 })
     }
 
-    /// The rows of `range` lose their owner in this batch.
+    /// Marks the rows of `range` as garbage, in the batch in which they lose their owner.
     pub fn add(&mut self, shard: ShardId, replica: ReplicaId, range: KeyRange, batch: &mut Batch) {
         batch.put(Table::Garbage, key(shard, Origin::Replica(replica)), encode(&range).into());
         self.ranges.insert((shard, Origin::Replica(replica)), Some(range));
     }
 
-    /// A snapshot of `shard` begins to write its rows into `range`. They are garbage only on the disk, so that the next
-    /// start removes them, in any release.
+    /// Marks `range` as garbage before a snapshot of `shard` writes its rows there. The mark exists only on disk: if
+    /// the node restarts before the snapshot completes, any release will delete the rows.
     pub fn mark_unfinished(shard: ShardId, range: &KeyRange, batch: &mut Batch) {
         planted!(KeepUnfinishedRows, return);
         batch.put(Table::Garbage, key(shard, Origin::UnfinishedSnapshot), encode(range).into());
     }
 
-    /// That snapshot is complete, and this batch records its installation.
+    /// Clears the mark of [`Self::mark_unfinished`], in the batch that records the installation of the completed
+    /// snapshot.
     pub fn mark_finished(shard: ShardId, batch: &mut Batch) {
         batch.delete(Table::Garbage, key(shard, Origin::UnfinishedSnapshot));
     }
 
-    /// That snapshot is given up, so its rows are swept now.
+    /// Schedules the rows that an aborted snapshot of `shard` wrote into `range` for deletion.
     pub fn add_unfinished(&mut self, shard: ShardId, range: KeyRange) {
         let earlier = self.ranges.insert((shard, Origin::UnfinishedSnapshot), Some(range));
         assert!(earlier.is_none(), "{shard}: a snapshot has written its rows before those of the last one were swept");
     }
 
-    /// The ranges of the snapshots that are marked as unfinished. One that is given up has its mark until it is swept.
+    /// Returns the ranges of the snapshots that are marked as unfinished. An aborted snapshot keeps its mark until its
+    /// rows are deleted.
     pub fn unfinished(view: &View) -> Result<Vec<KeyRange>, EngineError> {
         let ranges = Garbage::open(view)?.ranges.into_iter();
         Ok(ranges
@@ -85,7 +91,8 @@ impl Garbage {
             .collect())
     }
 
-    /// Rows somewhere lose their owner in this batch; the replica's range could not be read.
+    /// Records that a replica with an unreadable key range is destroyed in this batch. Its rows can only be found by
+    /// sweeping all keys without an owner.
     pub fn add_unknown(&mut self, shard: ShardId, replica: ReplicaId, batch: &mut Batch) {
         self.add_without_range(shard, Origin::Replica(replica), batch);
     }
@@ -95,34 +102,37 @@ impl Garbage {
         self.ranges.insert((shard, origin), None);
     }
 
-    /// The replica of `shard` is about to skip a split. Its rows of the other half stay for a while, and occupy no
-    /// keys: the leader of that half may need them to repair a value before it can send its own snapshot.
+    /// Starts a grace period for the rows that the replica of `shard` loses when a snapshot skips a split. The rows
+    /// stay on disk without occupying their keys, because the leader of the split-off shard may need them to repair a
+    /// value before it can send its own snapshot.
     pub fn spare(&mut self, shard: ShardId, election_ticks: u64, batch: &mut Batch) {
         self.add_unowned(shard, batch);
         self.renew_sparing(election_ticks);
     }
 
-    /// Some rows of `shard` lose their owner in this batch, and their keys are not to be occupied. They go with all
-    /// rows without an owner.
+    /// Records that some rows of `shard` lose their owner in this batch, without occupying their key range. They are
+    /// deleted by the next sweep of all unowned keys.
     pub fn add_unowned(&mut self, shard: ShardId, batch: &mut Batch) {
         self.add_without_range(shard, Origin::Spared, batch);
-        // A sweep under way may have passed these rows.
+        // Restart any sweep in progress, since it may already have passed these rows.
         self.next = None;
     }
 
-    /// Whether rows of this replica are still to be swept. It can have only one such range at a time.
+    /// Returns whether `replica` has a range that is waiting to be deleted. A replica can have only one such range at a
+    /// time.
     pub fn has(&self, shard: ShardId, replica: ReplicaId) -> bool {
         self.ranges.contains_key(&(shard, Origin::Replica(replica)))
     }
 
-    /// Spared rows get their whole time again. After a start the other nodes may need that time to start too.
+    /// Restarts the grace period, if any rows are being spared. After a restart, the other nodes may need that time to
+    /// start too.
     pub fn renew_sparing(&mut self, election_ticks: u64) {
         if self.ranges.keys().any(|(_, origin)| *origin == Origin::Spared) {
             self.spared_ticks = SPARED_ELECTIONS * WAITING_FACTOR * election_ticks;
         }
     }
 
-    /// Whether the rows that `shard` has lost by a skipped split are left to a sweep.
+    /// Returns whether `shard` has lost rows by skipping a split, and has left them to the sweep of unowned keys.
     pub fn has_spared(&self, shard: ShardId) -> bool {
         self.ranges.contains_key(&(shard, Origin::Spared))
     }
@@ -139,33 +149,35 @@ impl Garbage {
         self.spared_ticks = self.spared_ticks.saturating_sub(if is_data_awaited { 1 } else { WAITING_FACTOR });
     }
 
-    /// The known ranges.
+    /// Returns the garbage ranges whose bounds are known.
     pub fn ranges(&self) -> impl Iterator<Item = &KeyRange> {
         self.ranges.values().flatten()
     }
 
-    /// Whether there is no garbage.
+    /// Returns whether there is nothing left to delete.
     pub fn is_empty(&self) -> bool {
         self.ranges.is_empty()
     }
 
-    /// The number of unknown ranges.
+    /// Returns the number of garbage ranges whose bounds are unknown.
     pub fn unknown(&self) -> usize {
         self.ranges.values().filter(|range| range.is_none()).count()
     }
 
-    /// Whether a known range overlaps `range`. Unknown ones do not count: a snapshot clears its range before it uses
-    /// it.
+    /// Returns whether a known garbage range overlaps `range`. Unknown ranges can be ignored, because a snapshot clears
+    /// its range before using it.
     pub fn overlaps(&self, range: &KeyRange) -> bool {
         self.ranges().any(|left| left.overlaps(range))
     }
 
-    /// Whether only unknown ranges are left. [`Self::sweep`] needs all keys without an owner for them.
+    /// Returns whether only unknown ranges are left, in which case [`Self::sweep`] needs the list of all unowned
+    /// ranges.
     pub fn is_next_unknown(&self) -> bool {
         self.unknown() > 0 && self.ranges().next().is_none()
     }
 
-    /// Removes as many rows as `budget` allows, known ranges first.
+    /// Deletes as many rows as `budget` allows, from the known ranges first. For an unknown range, clears the ranges in
+    /// `unowned`.
     pub fn sweep(&mut self, unowned: Vec<KeyRange>, batch: &mut Batch, budget: &mut Budget) -> Result<(), EngineError> {
         let next = self.ranges.iter().min_by_key(|(_, range)| range.is_none());
         let Some((owner, range)) = next.map(|(owner, range)| (*owner, range.clone())) else { return Ok(()) };

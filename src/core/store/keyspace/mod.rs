@@ -1,8 +1,9 @@
-//! The owner of each key on this store:
+//! Tracks the owner of each key on this store:
 //! - a replica **holds** the keys of its shard;
-//! - a snapshot on its way **reserves** its keys, so that no other replica takes them;
-//! - rows of destroyed replicas are **garbage** until they are removed;
-//! - those of which no other copy is known are [**remnants**](remnants) instead, which give way to any newer owner.
+//! - an incoming snapshot **reserves** its keys, so that no other replica takes them;
+//! - the rows of destroyed replicas are **garbage** until they are deleted;
+//! - if no other copy of such rows is known, they form an [**orphaned range**](remnants) instead, which yields to any
+//!   newer owner.
 //!
 //! Invariant: the ranges of different shards never overlap (asserted).
 
@@ -28,17 +29,19 @@ use crate::{
     wire::{Leaderless, ServedKeys},
 };
 
+/// Tracks which replica, incoming snapshot, garbage range or orphaned range owns each key on a store.
 pub struct KeySpace {
     held: Ranges,
     reserved: BTreeMap<ShardId, KeyRange>,
     pub garbage: Garbage,
     pub remnants: Remnants,
-    /// The keys of remnants that Prophet has reported as served. The next turn drops them.
+    /// Parts of orphaned ranges that Prophet has reported as served by a shard leader. The next turn drops them.
     pub served: Vec<ServedKeys>,
 }
 
 impl KeySpace {
-    /// The garbage and the remnants of `view`. Each replica claims its keys when it is opened.
+    /// Loads the garbage and the orphaned ranges from `view`. Each replica registers its own range later, when it is
+    /// opened.
     pub fn open(view: &View) -> Result<KeySpace, EngineError> {
         Ok(KeySpace {
             held: Ranges::default(),
@@ -49,29 +52,31 @@ impl KeySpace {
         })
     }
 
-    /// Whether no other shard has a replica, a snapshot or garbage in this range.
+    /// Returns whether `shard` may take `range`: it overlaps no garbage, and no replica or snapshot of another shard.
     pub fn is_free(&self, shard: ShardId, range: &KeyRange) -> bool {
         self.held.overlapping(range).all(|other| other == shard)
             && !self.garbage.overlaps(range)
             && !self.reserved.iter().any(|(other, reserved)| *other != shard && reserved.overlaps(range))
     }
 
-    /// The replica of `shard` holds `range`, instead of what it held before.
+    /// Registers the replica of `shard` as the owner of `range`, replacing its previous range. Panics if the range is
+    /// not free.
     pub fn hold(&mut self, shard: ShardId, range: &KeyRange) {
         assert!(self.is_free(shard, range), "{shard} {range:?} overlaps the keys of another owner");
         self.held.set(shard, range);
     }
 
-    /// The replica of `shard` holds nothing any more. Gives what it held.
+    /// Unregisters the replica of `shard` as an owner, and returns the range that it held.
     pub fn release(&mut self, shard: ShardId) -> Option<KeyRange> {
         self.held.remove(shard)
     }
 
-    /// The rows of `range`, which were those of this replica, become garbage in this batch.
+    /// Marks the rows of `range`, which belonged to `replica`, as garbage in this batch.
     pub fn discard(&mut self, shard: ShardId, replica: ReplicaId, range: KeyRange, batch: &mut Batch) {
         let holder = self.held.overlapping(&range).next();
         assert!(holder.is_none(), "{shard} {range:?} would be swept, and {holder:?} holds some of these keys");
-        // A replica that was quarantined in the installation that skips a split still held the keys of its remnant.
+        // The range may overlap an orphaned range, which must survive: a replica that was quarantined while it
+        // installed a snapshot that skips a split still held those keys.
         if self.remnants.overlapping(&range).next().is_some() || self.garbage.has(shard, replica) {
             self.garbage.add_unowned(shard, batch);
         } else {
@@ -79,11 +84,13 @@ impl KeySpace {
         }
     }
 
-    /// The rows that remnants have in `range`, or only those of `replica`, become garbage in this batch.
+    /// Turns the orphaned rows within `range` into garbage in this batch. If `replica` is given, only the rows that it
+    /// left behind are affected.
     pub fn drop_remnants(&mut self, range: &KeyRange, replica: Option<ReplicaId>, batch: &mut Batch) {
         for part in self.remnants.take(range, replica, batch) {
             let Leaderless { replica, shard, .. } = part.report;
-            // Garbage with a known range occupies its keys, and is swept at once.
+            // Garbage with a known range occupies its keys and is deleted immediately, so use it only if the keys are
+            // unused and no grace period is running.
             if self.is_unused(&shard.range) && !self.garbage.is_sparing() {
                 self.discard(shard.id, replica, shard.range, batch);
             } else {
@@ -92,24 +99,24 @@ impl KeySpace {
         }
     }
 
-    /// Whether no replica, snapshot or garbage has any of these keys.
+    /// Returns whether `range` overlaps no replica, no incoming snapshot and no garbage.
     pub fn is_unused(&self, range: &KeyRange) -> bool {
         self.held.overlapping(range).next().is_none()
             && !self.garbage.overlaps(range)
             && !self.reserved.values().any(|reserved| reserved.overlaps(range))
     }
 
-    /// The keys of the replica of `shard`, if they are known.
+    /// Returns the key range that the replica of `shard` holds, if it is known.
     pub fn held_by(&self, shard: ShardId) -> Option<&KeyRange> {
         self.held.of(shard)
     }
 
-    /// The shards with a replica that holds some of these keys, ascending by range.
+    /// Returns the shards whose replicas overlap `range`, in key order.
     pub fn shards_in(&self, range: &KeyRange) -> Vec<ShardId> {
         self.held.overlapping(range).collect()
     }
 
-    /// A snapshot of `shard` reserves `range`.
+    /// Reserves `range` for an incoming snapshot of `shard`. Panics if the range is not free.
     pub fn reserve(&mut self, shard: ShardId, range: KeyRange) {
         assert!(self.is_free(shard, &range), "{shard} {range:?} overlaps the keys of another owner");
         self.reserved.insert(shard, range);
@@ -119,7 +126,8 @@ impl KeySpace {
         self.reserved.remove(&shard);
     }
 
-    /// Ends the reservation of `shard`. It holds these keys instead, since rows of its snapshot may lie there.
+    /// Ends the reservation of `shard`, and extends the range that its replica holds to the reserved one, since rows of
+    /// the snapshot may already be there.
     pub fn hold_reserved(&mut self, shard: ShardId) {
         let Some(range) = self.reserved.remove(&shard) else { return };
         if self.held.of(shard).is_some_and(|held| !held.covers(&range)) {
@@ -127,12 +135,12 @@ impl KeySpace {
         }
     }
 
-    /// The shards with a reservation.
+    /// Returns the shards that have a key range reserved for a snapshot.
     pub fn reserved(&self) -> impl ExactSizeIterator<Item = ShardId> {
         self.reserved.keys().copied()
     }
 
-    /// All keys that are neither held, nor reserved, nor kept in a remnant.
+    /// Returns the key ranges that are not held by a replica, reserved for a snapshot, or part of an orphaned range.
     pub fn unowned(&self) -> Vec<KeyRange> {
         let all = KeyRange::all();
         let held = self.held.held_in(&all).map(|(range, _)| range);
@@ -141,8 +149,9 @@ impl KeySpace {
 }
 
 impl Store {
-    /// The one way for readable rows to lose their replica. Those of the keys in `copied` have another copy, and become
-    /// garbage. All others are kept.
+    /// Releases the rows of a replica that is being destroyed. Rows within `copied` have another copy and become
+    /// garbage, while all others are kept as orphaned ranges. This is the only way in which readable rows may lose
+    /// their replica.
     pub(super) fn give_up_rows(&mut self, rows: &Remnant, copied: Option<&KeyRange>, batch: &mut Batch) {
         planted!(RemoveUnprovenKeys, let copied = Some(rows.range()));
         self.keep_rows(rows, copied, batch);
@@ -151,7 +160,7 @@ impl Store {
         }
     }
 
-    /// Makes remnants of the `rows` outside of `copied`.
+    /// Keeps the parts of `rows` outside `copied` as orphaned ranges.
     pub(super) fn keep_rows(&mut self, rows: &Remnant, copied: Option<&KeyRange>, batch: &mut Batch) {
         for range in rows.range().without(Vec::from_iter(copied.cloned())) {
             probe!(Membership, "a store keeps rows of which it knows no other copy");
@@ -162,7 +171,7 @@ impl Store {
         }
     }
 
-    /// Drops the parts of remnants whose keys are served.
+    /// Drops the parts of orphaned ranges that Prophet has reported as served by a shard leader.
     pub(super) fn drop_served_keys(&mut self, batch: &mut Batch) {
         for ServedKeys { replica, range } in std::mem::take(&mut self.keys.served) {
             claim::report(|| Claim::Served(range.clone()));
@@ -170,16 +179,18 @@ impl Store {
         }
     }
 
-    /// Whether garbage can be swept. If the range of a destroyed replica is unknown, all rows without an owner are
-    /// swept. That must wait while the range of a quarantined replica is unknown, since its rows seem to have no owner.
-    /// It must also wait while a snapshot reserves keys: the sweep would skip them, and old rows would stay if the
-    /// snapshot is given up.
+    /// Returns whether there is garbage that can be deleted now.
+    ///
+    /// If the range of a destroyed replica is unknown, all rows without an owner are deleted. That sweep must wait
+    /// while the range of a quarantined replica is unknown, because its rows appear to have no owner. It must also wait
+    /// while a snapshot has keys reserved: the sweep would skip those keys, and old rows would remain if the snapshot
+    /// were aborted.
     pub(super) fn may_sweep(&self) -> bool {
         let is_due = || self.keys.reserved().len() == 0 && !self.keys.garbage.is_sparing();
         self.keys.garbage.ranges().next().is_some() || self.has_unowned_rows() && is_due()
     }
 
-    /// Whether keys without an owner may have rows that a sweep will remove.
+    /// Returns whether unowned keys may still have rows that a sweep will delete.
     pub(super) fn has_unowned_rows(&self) -> bool {
         let are_known = || self.replicas.all_quarantined().all(|(shard, _)| self.keys.held_by(shard).is_some());
         self.keys.garbage.unknown() > 0 && are_known()
@@ -192,7 +203,7 @@ impl Store {
         }
     }
 
-    /// Removes a slice of garbage.
+    /// Deletes as many garbage rows as one turn's budget allows.
     pub(super) fn sweep_garbage(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
         if !self.may_sweep() {
             return Ok(());

@@ -1,4 +1,4 @@
-//! The ranges that replicas hold, by start and by shard.
+//! An index of the key ranges that replicas hold.
 //!
 //! Invariant: ranges never overlap (asserted).
 
@@ -9,7 +9,7 @@ use crate::{
     types::{KeyRange, ShardId},
 };
 
-/// Ranges by start, and by shard.
+/// The non-overlapping key ranges of a store's replicas, indexed by start key and by shard.
 #[derive(Default)]
 pub struct Ranges {
     by_start: BTreeMap<Vec<u8>, (KeyRange, ShardId)>,
@@ -17,7 +17,7 @@ pub struct Ranges {
 }
 
 impl Ranges {
-    /// `shard` holds `range`, instead of what it held before.
+    /// Sets the range of `shard`, replacing its previous one. Panics if `range` overlaps another shard.
     pub fn set(&mut self, shard: ShardId, range: &KeyRange) {
         self.remove(shard);
         if let Some(other) = self.overlapping(range).next() {
@@ -27,22 +27,22 @@ impl Ranges {
         self.by_shard.insert(shard, range.clone());
     }
 
-    /// `shard` holds nothing any more. Gives its range.
+    /// Removes the range of `shard` and returns it.
     pub fn remove(&mut self, shard: ShardId) -> Option<KeyRange> {
         self.by_shard.remove(shard).inspect(|range| drop(self.by_start.remove(&range.start)))
     }
 
-    /// The range of `shard`.
+    /// Returns the range of `shard`.
     pub fn of(&self, shard: ShardId) -> Option<&KeyRange> {
         self.by_shard.get(shard)
     }
 
-    /// The shards that share a key with `range`, ascending by range.
+    /// Returns the shards that overlap `range`, in key order.
     pub fn overlapping<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = ShardId> + 'a {
         self.held_in(range).map(|(_, shard)| *shard)
     }
 
-    /// The ranges that overlap `range`, with their shards, ascending.
+    /// Returns the ranges that overlap `range`, each with its shard, in key order.
     pub fn held_in<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = &'a (KeyRange, ShardId)> + 'a {
         let before = self.by_start.range::<[u8], _>((Bound::Unbounded, Bound::Excluded(&range.start[..]))).next_back();
         let from = self.by_start.range::<[u8], _>((Bound::Included(&range.start[..]), Bound::Unbounded));
@@ -50,7 +50,7 @@ impl Ranges {
         before.into_iter().chain(from).map(|(_, held)| held).filter(|(held, _)| held.overlaps(range))
     }
 
-    /// The shard that holds `key`.
+    /// Returns the shard whose range contains `key`.
     #[cfg(test)]
     pub fn find(&self, key: &[u8]) -> Option<ShardId> {
         let (_, (range, shard)) =

@@ -1,15 +1,16 @@
-//! A *remnant* is the rows that a store keeps of keys which no replica of its own holds any longer, while it knows of
-//! no other copy. A replica that has missed a split has the keys of a second shard, and nothing that its own shard
-//! decides proves that the second one still exists.
+//! An *orphaned range* consists of rows that no local replica holds any longer, but that the store keeps because it
+//! knows of no other copy. For example, a replica that missed a split also has the keys of the split-off shard, and
+//! nothing that its own shard decides proves that the other shard still exists.
 //!
-//! A remnant has no timeout. It goes when Prophet reports its keys as served, when a snapshot or a merge brings newer
-//! rows of them to this store, or when a recovery goes on with it. It serves no read, and occupies no keys, so it keeps
-//! no replica from being created and from voting.
+//! An orphaned range never times out. It is dropped when Prophet reports its keys as served, when a snapshot or a merge
+//! brings newer rows for them to this store, or when a recovery creates a shard from it. It serves no reads and
+//! occupies no keys, so it never prevents a replica from being created or from voting.
 //!
 //! Invariants:
-//! - a remnant is written in the batch in which its rows lose their replica
-//!   (story `a_removed_replica_keeps_the_keys_that_it_never_split_off`);
-//! - remnants never overlap (asserted), and no sweep removes their rows (story `a_skipped_split_keeps_the_last_copy`).
+//! - an orphaned range is persisted in the batch in which its rows lose their replica (story
+//!   `a_removed_replica_keeps_the_keys_that_it_never_split_off`);
+//! - orphaned ranges never overlap (asserted), and no sweep deletes their rows (story
+//!   `a_skipped_split_keeps_the_last_copy`).
 
 use std::{collections::BTreeMap, ops::Bound};
 
@@ -24,20 +25,21 @@ use crate::{
     wire::{Leaderless, decode, encode},
 };
 
-/// The first key of a remnant follows this in [`Table::Meta`], which files of all formats have.
+/// The key prefix of the orphaned ranges in [`Table::Meta`], a table that every file format has. The range's start key
+/// follows the prefix.
 const PREFIX: &[u8] = b"remnant/";
 
-/// The rows of one range, as a replica has left them.
+/// A key range whose rows a former replica left behind, and that may be the last copy.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Remnant {
-    /// That replica, as Prophet hears of it.
+    /// The former replica's id, descriptor and log position, as reported to Prophet.
     pub report: Leaderless,
-    /// The row of its machine. A recovery continues the counters and the range tombstones in it.
+    /// The former replica's encoded state machine. A recovery carries over its counters and range tombstones.
     pub machine: Bytes,
 }
 
 impl Remnant {
-    /// All rows of `machine`, as the replica `group` has applied them.
+    /// Creates a record of all rows of `machine`, as of the last entry that `group` has applied.
     pub fn new(group: &Group<KvMachine>, machine: &KvMachine) -> Remnant {
         let report =
             Leaderless { replica: group.replica(), shard: machine.shard().clone(), log_end: group.applied_end() };
@@ -48,7 +50,7 @@ impl Remnant {
         &self.report.shard.range
     }
 
-    /// The part with these keys.
+    /// Returns a copy that is narrowed to `range`. Panics unless `range` lies within this range.
     pub fn part(&self, range: KeyRange) -> Remnant {
         assert!(self.range().covers(&range), "{range:?} is no part of the remnant {:?}", self.range());
         let shard = Shard { range, ..self.report.shard.clone() };
@@ -56,14 +58,14 @@ impl Remnant {
     }
 }
 
-/// The remnants of a store.
+/// The orphaned ranges of a store.
 #[derive(Default)]
 pub struct Remnants {
     by_start: BTreeMap<Vec<u8>, Remnant>,
 }
 
 impl Remnants {
-    /// The remnants on disk.
+    /// Loads the persisted orphaned ranges from `view`.
     pub fn open(view: &View) -> Result<Remnants, EngineError> {
         let mut by_start = BTreeMap::new();
         for row in view.scan(Table::Meta, PREFIX, &KeyRange::of_prefix(PREFIX).end)? {
@@ -81,17 +83,17 @@ impl Remnants {
         self.by_start.is_empty()
     }
 
-    /// Their keys, ascending.
+    /// Returns the key range of each orphaned range, in key order.
     pub fn ranges(&self) -> impl Iterator<Item = &KeyRange> {
         self.by_start.values().map(Remnant::range)
     }
 
-    /// The first ones, for Prophet and for administrators.
+    /// Returns descriptions of the first [`Leaderless::MAX`] orphaned ranges, for Prophet and for administrators.
     pub fn reports(&self) -> Vec<Leaderless> {
         self.by_start.values().take(Leaderless::MAX).map(|remnant| remnant.report.clone()).collect()
     }
 
-    /// Those with some keys of `range`, ascending.
+    /// Returns the orphaned ranges that overlap `range`, in key order.
     pub fn overlapping<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = &'a Remnant> {
         let start = &range.start[..];
         let before = self.by_start.range::<[u8], _>((Bound::Unbounded, Bound::Excluded(start))).next_back();
@@ -100,13 +102,13 @@ impl Remnants {
         before.into_iter().chain(within).map(|(_, remnant)| remnant).filter(|remnant| remnant.range().overlaps(range))
     }
 
-    /// The remnant of `replica` that has the first key of `range`.
+    /// Returns the orphaned range that contains the start of `range`, if `replica` left it behind.
     pub fn at_start_of<'a>(&'a self, range: &'a KeyRange, replica: ReplicaId) -> Option<&'a Remnant> {
         let first = self.overlapping(range).next()?;
         (first.report.replica == replica && first.range().contains(&range.start)).then_some(first)
     }
 
-    /// Whether the rows of `range` that a shard has in `epoch` may take the place of all that are kept here.
+    /// Returns whether the rows of a shard at `epoch` may replace all orphaned rows within `range`.
     pub fn yield_to(&self, range: &KeyRange, epoch: Epoch) -> bool {
         self.overlapping(range).all(|remnant| epoch.supersedes_rows_of(remnant.report.shard.epoch))
     }
@@ -118,8 +120,8 @@ impl Remnants {
         self.by_start.insert(range.start.clone(), remnant);
     }
 
-    /// Takes the keys of `range` out of all remnants, or only out of those of `replica`, and gives these parts. Their
-    /// rows need a new owner in the same batch.
+    /// Removes the keys of `range` from the orphaned ranges, and returns the removed parts. If `replica` is given, only
+    /// its ranges are affected. The caller must give the rows a new owner in the same batch.
     #[must_use]
     pub fn take(&mut self, range: &KeyRange, replica: Option<ReplicaId>, batch: &mut Batch) -> Vec<Remnant> {
         let is_meant = |remnant: &&Remnant| replica.is_none_or(|replica| remnant.report.replica == replica);
@@ -136,7 +138,7 @@ impl Remnants {
     }
 }
 
-/// The remnants that `view` has, as [`Remnants::reports`] gives them.
+/// Returns descriptions of the orphaned ranges in `view`. See [`Remnants::reports`].
 pub fn stored_remnants(view: &View) -> Result<Vec<Leaderless>, EngineError> {
     Ok(Remnants::open(view)?.reports())
 }

@@ -1,28 +1,29 @@
-//! The life of a replica. Each change of its state is a function of this file:
+//! The lifecycle of a replica. Each state transition is a function in this file:
 //!
 //! | from | to | function | when |
 //! |---|---|---|---|
 //! | nothing | `Creating` | `write_creations` | Prophet orders it, or a leader or a candidate sends it a message |
-//! | nothing, `AwaitingSnapshot` | `Creating` | `create_with_data` | a split or a recovery leaves its rows here |
-//! | `Creating` | active, `Quarantined` | `open_replica` | the next turn; at a start, for each replica on disk |
-//! | `AwaitingSnapshot`, `Serving` | `Installing` | `begin_install` | a snapshot is staged, and its sums match |
-//! | active | `Installing` | `begin_install` | a start finds an interrupted installation |
+//! | nothing, `AwaitingSnapshot` | `Creating` | `create_with_data` | a split or a recovery gives it existing rows |
+//! | `Creating` | active, `Quarantined` | `open_replica` | the next turn; at startup, for each replica on disk |
+//! | `AwaitingSnapshot`, `Serving` | `Installing` | `begin_install` | a snapshot is staged, and its stats match |
+//! | active | `Installing` | `begin_install` | an interrupted installation is found at startup |
 //! | `Installing` | `Serving` | `finish_install` | the staged rows have replaced the old ones |
-//! | open | `Quarantined` | `quarantine` | a row cannot be decoded, or an assertion of its group fails |
-//! | active | `Removing` | `mark_removed` | it is no member, or its shard is merged; `Quarantined` gets a flag |
+//! | open | `Quarantined` | `quarantine` | a row cannot be decoded, or an assertion in its raft group fails |
+//! | active | `Removing` | `mark_removed` | it was removed, or its shard was merged; `Quarantined` gets a flag |
 //! | `Removing`, `Quarantined` | a tombstone | `destroy_removed` | the end of this turn or the next |
 //! | `Removing` | `Serving`, `AwaitingSnapshot` | `destroy_removed` | a recovery still needs its rows |
 //! | active | a tombstone | `erase`, `write_tombstone` | a recovery replaces it |
 //!
-//! *Active* are `AwaitingSnapshot`, `Serving` and `Removing`: the group takes ticks and messages. *Open* are these and
-//! `Installing`. [`super::change::membership`] decides on creation and removal, and [`super::snapshot`] moves the rows.
-//! The membership itself changes in the shard's log, where the leader proposes Prophet's orders.
+//! A replica is *active* in the states `AwaitingSnapshot`, `Serving` and `Removing`, in which its raft group receives
+//! ticks and messages. It is *open* if it is active or `Installing`. [`super::change::membership`] decides when to
+//! create and remove replicas, and [`super::snapshot`] transfers the rows. Membership changes themselves go through the
+//! shard's raft log: the leader proposes them on Prophet's orders.
 //!
 //! Invariants:
-//! - a shard has one replica on a store, in one state (asserted in `lifecycle/replica.rs`);
-//! - one batch removes a replica's log, hard state and row, and writes its tombstone: no replica with this id or a
-//!   lower one comes back. Its rows become garbage as far as another copy of their keys is known, and a
-//!   [remnant](super::keyspace::remnants) otherwise (asserted, check R).
+//! - a shard has at most one replica on a store, in exactly one state (asserted in `lifecycle/replica.rs`);
+//! - a single batch deletes a replica's log, hard state and metadata and writes its tombstone, so no replica with that
+//!   id or a lower one can be recreated. The replica's rows become garbage where another copy of their keys is known,
+//!   and an [orphaned range](super::keyspace::remnants) otherwise (asserted, check R).
 
 pub mod replica;
 
@@ -40,26 +41,27 @@ use crate::{
     types::{Epoch, Fact, KeyRange, ReplicaId, Shard, ShardId},
 };
 
-/// A replica that the next batch creates.
+/// A replica that the next batch will create.
 pub(super) enum PendingCreation {
-    /// The first replica of a new shard: it has no rows, and needs no snapshot.
+    /// The first replica of a new shard. The shard starts empty, so the replica needs no snapshot.
     First(Shard),
-    /// A replica that waits for its first snapshot.
+    /// A replica that joins an existing shard, and has no data until its first snapshot.
     AwaitingSnapshot {
         shard: ShardId,
         replica: ReplicaId,
-        /// `conf_ver` of the leader or candidate whose message created it.
+        /// The `conf_ver` of the leader or candidate whose message triggered the creation.
         first_conf_ver: u64,
     },
 }
 
-/// Creation.
+/// Replica creation.
 impl Store {
-    /// Writes the replicas that were ordered since the last turn.
+    /// Writes the replicas whose creation was requested since the last turn into `batch`.
     pub(super) fn write_creations(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
         for creation in std::mem::take(&mut self.creations) {
             if let PendingCreation::First(shard) = &creation {
-                // An empty shard would take such rows for its own. Prophet repeats the order.
+                // Wait until leftover rows are deleted, or the empty shard would serve them as its own. Prophet will
+                // repeat the order.
                 self.keys.drop_remnants(&shard.range, None, batch);
                 if self.has_unowned_rows() {
                     self.keys.garbage.stop_sparing();
@@ -70,11 +72,11 @@ impl Store {
             match creation {
                 PendingCreation::First(Shard { id, .. }) | PendingCreation::AwaitingSnapshot { shard: id, .. }
                     if self.replicas.get(id).is_some() => {}
-                // An earlier creation or a snapshot took its keys since it was ordered.
+                // Another replica or a snapshot has taken the key range since the creation was ordered.
                 PendingCreation::First(shard) if !self.keys.is_free(shard.id, &shard.range) => {}
                 PendingCreation::First(shard) => {
                     let replica = shard.peer_on(self.id).expect("checked when it was ordered").replica;
-                    // The boundaries of a cluster's first shards are those of `initial-split-keys`.
+                    // Pin the boundaries of a cluster's initial shards, which come from `initial-split-keys`.
                     let is_pinned = shard.epoch == Epoch::FIRST && !shard.range.start.is_empty();
                     let machine = match KvMachine::first(shard.clone()) {
                         machine if is_pinned => machine.pinned(),
@@ -92,8 +94,8 @@ impl Store {
         Ok(())
     }
 
-    /// The batch under way writes a replica of `shard` that has its data. It replaces a replica that awaits a snapshot,
-    /// whose vote stays on disk.
+    /// Registers a replica of `shard` that the current batch creates over existing rows. This replaces any replica of
+    /// the shard that is awaiting a snapshot; that replica's persisted vote is kept.
     pub(super) fn create_with_data(&mut self, shard: Shard, first_leader: Option<FirstLeader>) {
         self.replicas.take(shard.id);
         self.features.receiving.stop(shard.id, &mut self.keys);
@@ -101,7 +103,7 @@ impl Store {
         self.replicas.put(shard.id, Replica::Creating(Box::new(Creating { shard: Some(shard), first_leader })));
     }
 
-    /// Opens the replicas that the last batch created, and gives them the messages that came too early.
+    /// Opens the replicas that the last batch created, and delivers the messages that arrived before they existed.
     pub(super) fn open_created(&mut self, view: &View) -> Result<(), EngineError> {
         while let Some(&shard) = self.replicas.in_state(State::Creating).first() {
             let Some(Replica::Creating(creating)) = self.replicas.take(shard) else { unreachable!("it is listed") };
@@ -123,7 +125,7 @@ impl Store {
         Ok(())
     }
 
-    /// Opens a replica that is on disk, or quarantines it if it is damaged.
+    /// Opens a persisted replica, or quarantines it if it is corrupt.
     pub(super) fn open_replica(&mut self, shard: ShardId, view: &View) -> Result<(), EngineError> {
         let (incarnation, config, rng) = (self.incarnation, self.config.group.clone(), self.rng.fork());
         let opened = contained_rows(|| {
@@ -148,7 +150,8 @@ impl Store {
         Ok(())
     }
 
-    /// The state of a replica that was just opened. With data, it holds its keys from now on.
+    /// Returns the initial state of a replica that was just opened. If the replica has data, registers it as the owner
+    /// of its key range.
     fn first_state(&mut self, shard: ShardId, open: Box<Open>) -> Result<Replica, String> {
         let Some(machine) = open.group.machine() else { return Ok(Replica::AwaitingSnapshot(open)) };
         let (replica, descriptor) = (open.group.replica(), machine.shard().clone());
@@ -157,7 +160,7 @@ impl Store {
         }
         self.keys.hold(shard, &descriptor.range);
         self.features.histories.open(shard, machine.revision());
-        // Its own log may have removed it before the store stopped.
+        // The replica may have applied its own removal before the store stopped.
         let is_member = descriptor.peer(replica).is_some();
         self.out.facts.push(Fact::Described { replica, shard: descriptor, voters: Some(open.group.voters()) });
         probe!(
@@ -169,16 +172,17 @@ impl Store {
     }
 }
 
-/// Snapshots and quarantine.
+/// Snapshot installation and quarantine.
 impl Store {
-    /// A snapshot begins to replace the replica's data.
+    /// Moves the replica of `shard` to the `Installing` state, in which a snapshot replaces its data.
     pub(super) fn begin_install(&mut self, shard: ShardId, installing: Installing) {
         let open = self.replicas.take_active(shard);
         self.replicas.put(shard, Replica::Installing(open, Box::new(installing)));
         self.features.polls.stir(shard);
     }
 
-    /// All rows of the snapshot are in place, so the group can take raft's message of the snapshot.
+    /// Moves the replica of `shard` back to `Serving` once all rows of its snapshot are in place, so that the raft
+    /// group can receive the snapshot message.
     pub(super) fn finish_install(&mut self, shard: ShardId) -> Installing {
         let Some(Replica::Installing(open, installing)) = self.replicas.take(shard) else {
             panic!("{shard}: no snapshot is being installed");
@@ -187,7 +191,7 @@ impl Store {
         *installing
     }
 
-    /// Quarantines an open replica.
+    /// Quarantines the replica of `shard` for the reason `why`. Does nothing unless the replica is open.
     pub(super) fn quarantine(&mut self, shard: ShardId, why: String) {
         let Some(group) = self.replicas.group(shard) else { return };
         let quarantined = Quarantined {
@@ -203,6 +207,7 @@ impl Store {
         self.put_out_of_service(shard, quarantined);
     }
 
+    /// Stores the replica of `shard` as quarantined, fails its pending requests, and notifies the features.
     pub(super) fn put_out_of_service(&mut self, shard: ShardId, quarantined: Quarantined) {
         let Quarantined { why, replica, .. } = &quarantined;
         log::error!(%shard, %replica, why, "a replica is quarantined: it is out of service and is to be replaced");
@@ -221,10 +226,10 @@ impl Store {
     }
 }
 
-/// Destruction.
+/// Replica destruction.
 impl Store {
-    /// The replica, which is active or quarantined, is no member of its shard any more. `copied` has the keys that
-    /// another replica is known to have, at least as new.
+    /// Marks an active or quarantined replica for destruction, because it is no longer a member of its shard. `copied`
+    /// is the key range of which another replica is known to have a copy that is at least as recent.
     pub(super) fn mark_removed(&mut self, shard: ShardId, copied: Option<KeyRange>) {
         if let Some(quarantined) = self.replicas.quarantined_mut(shard) {
             quarantined.is_removed = true;
@@ -237,10 +242,10 @@ impl Store {
     /// Destroys the replicas that are marked as removed.
     pub(super) fn destroy_removed(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
         for shard in self.replicas.removed().collect::<BTreeSet<_>>() {
-            // A recovery still needs its rows, even if its own log removed it.
+            // Keep a replica whose rows a recovery still needs, even if it has applied its own removal.
             let stays = self.recoveries.has(shard);
             planted!(ReadAfterRemoval, let stays = {
-                // The replica stays until a later one replaces it, and answers reads.
+                // The bug: keep the replica, and let it serve reads, until a newer one replaces it.
                 stays
                     || self.replicas.group(shard).map(Group::replica).is_some_and(|replica| {
                         let is_new = !self.was_destroyed(shard, replica);
@@ -263,14 +268,16 @@ impl Store {
         Ok(())
     }
 
-    /// Removes an active replica, but not its data. The caller writes the tombstone into the same batch.
+    /// Deletes the raft state of an active replica, but not its rows. The caller must write the tombstone into the same
+    /// batch.
     pub(super) fn erase(&mut self, shard: ShardId, batch: &mut Batch) -> Group<KvMachine> {
         let group = self.replicas.take_active(shard).group;
         group.erase(batch);
         group
     }
 
-    /// As [`Self::erase`], for a replica that is marked as removed. It gives up its rows too.
+    /// Deletes the raft state of a replica that is marked as removed. Unlike [`Self::erase`], this also releases its
+    /// rows.
     fn erase_removed(&mut self, shard: ShardId, batch: &mut Batch) -> ReplicaId {
         let Some(Replica::Removing(open, copied)) = self.replicas.take(shard) else {
             panic!("{shard}: its replica is not being removed");
@@ -283,8 +290,9 @@ impl Store {
         open.group.replica()
     }
 
-    /// As [`Self::erase_removed`], and an interrupted installation is removed too. The rows of a damaged replica are no
-    /// copy that a recovery could trust, so none is kept.
+    /// Deletes the raft state of a quarantined replica, and any interrupted snapshot installation. Unlike in
+    /// [`Self::erase_removed`], all rows become garbage, because a recovery could not trust the rows of a corrupt
+    /// replica.
     fn erase_quarantined(&mut self, shard: ShardId, batch: &mut Batch) -> Result<ReplicaId, EngineError> {
         let Some(Replica::Quarantined(quarantined)) = self.replicas.take(shard) else {
             panic!("{shard}: its replica is not quarantined");
@@ -303,7 +311,7 @@ impl Store {
         Ok(replica)
     }
 
-    /// Writes the tombstone, in the batch that removes the replica.
+    /// Writes the tombstone of `replica`. This must happen in the batch that deletes the replica.
     pub(super) fn write_tombstone(&mut self, shard: ShardId, replica: ReplicaId, batch: &mut Batch) {
         let min_next = ReplicaId(replica.0 + 1);
         batch.put(Table::Tombstone, group_key(shard), min_next.0.to_be_bytes().to_vec().into());
@@ -324,14 +332,14 @@ impl Store {
         Ok(())
     }
 
-    /// Whether this replica was destroyed here, or came before one that was.
+    /// Returns whether `replica`, or a newer replica of `shard`, was destroyed on this store.
     pub(super) fn was_destroyed(&self, shard: ShardId, replica: ReplicaId) -> bool {
         planted!(ComeBack, return false);
         self.tombstones.get(&shard).is_some_and(|min_next| replica < *min_next)
     }
 
-    /// The replica of `shard` is gone or quarantined. Waiting writes get an unknown outcome, and waiting reads are
-    /// refused.
+    /// Drops the in-memory state of a replica that was destroyed or quarantined. Pending writes get an unknown outcome,
+    /// and pending reads are rejected.
     fn forget(&mut self, shard: ShardId, why: &str) {
         self.status.touch(shard);
         self.early_messages.take(shard);

@@ -1,4 +1,4 @@
-//! The replicas of a store, each in one state. Only the parent module can change a state.
+//! The replicas of a store and their lifecycle states. Only the parent module can change a replica's state.
 
 use std::collections::BTreeSet;
 
@@ -13,94 +13,95 @@ use crate::{
     wire::{RaftMessage, Refusal, RefusalCause, SnapshotId},
 };
 
-/// A shard as Prophet heard of it last.
+/// The state of a shard as its leader last reported it to Prophet.
 pub struct Announced {
-    /// Term, epoch and the replicas that have caught up. A change is reported at the next tick.
+    /// The term, the epoch, and the replicas that have caught up. Any change triggers a heartbeat at the next tick.
     pub news: (u64, Epoch, Vec<ReplicaId>),
-    /// Whether the shard was quiet, so that nothing changes before it wakes.
+    /// Whether the shard was quiesced when it was reported. If so, the report stays valid until the shard wakes.
     pub is_quiet: bool,
 }
 
-/// A replica on this store.
+/// A replica on this store, in one of its lifecycle states.
 #[derive(strum::EnumDiscriminants)]
 #[strum_discriminants(name(State), derive(EnumCount))]
 pub enum Replica {
-    /// The batch under way writes it. It is opened once that batch is durable.
+    /// The current batch is writing the replica. It is opened once that batch is durable.
     Creating(Box<Creating>),
-    /// It has no data yet. It votes, and receives its first snapshot.
+    /// The replica has no data yet. It can vote, and waits for its first snapshot.
     AwaitingSnapshot(Box<Open>),
-    /// It has data, and takes part in its raft group.
+    /// The replica has data, and participates in its raft group.
     Serving(Box<Open>),
-    /// A snapshot replaces its data. It takes part in nothing meanwhile.
+    /// A snapshot is replacing the replica's data. The replica handles no ticks, messages or requests meanwhile.
     Installing(Box<Open>, Box<Installing>),
-    /// It is damaged, or contradicted itself. It does nothing until it is destroyed or the store restarts.
+    /// The replica is corrupt, or failed an assertion. It does nothing until it is destroyed or the store restarts.
     Quarantined(Box<Quarantined>),
-    /// It was removed from its shard. It takes part until a turn ends, and is destroyed then. The range has the keys
-    /// of which another copy is known.
+    /// The replica was removed from its shard. It stays active until the end of a turn, and is then destroyed. The
+    /// range holds the keys that are known to have another copy.
     Removing(Box<Open>, Option<Box<KeyRange>>),
 }
 
-/// A replica that is being written.
+/// A replica that the current batch is creating.
 pub struct Creating {
-    /// Its shard; `None` where it will wait for its first snapshot.
+    /// The shard descriptor, or `None` if the replica starts without data and waits for a snapshot.
     pub shard: Option<Shard>,
-    /// Whether it is to lead when it is opened, and how.
+    /// How the replica becomes leader when it is opened, or `None` if it starts as a follower.
     pub first_leader: Option<FirstLeader>,
 }
 
-/// How the first leader of a new shard comes to lead.
+/// How a replica that a split created becomes the first leader of its new shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FirstLeader {
-    /// This store proposed the split: it leads without an election, see [`Group::lead_first_term`].
+    /// Lead without an election, because this store proposed the split. See [`Group::lead_first_term`].
     Inherit,
-    /// The parent leads here: the replica campaigns without waiting for a time-out.
+    /// Campaign without waiting for an election timeout, because this store leads the parent shard.
     Campaign,
 }
 
-/// An open replica, with its group.
+/// A replica whose raft group is loaded in memory.
 pub struct Open {
     pub group: Group<KvMachine>,
-    /// On a leader: the shard's last heartbeat to Prophet.
+    /// The state in the shard's last heartbeat to Prophet. Only set on a leader.
     pub announced: Option<Announced>,
 }
 
-/// A snapshot that is being installed, as it is on disk.
+/// The persisted record of a snapshot installation in progress, from which it resumes after a crash.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Installing {
     pub head: RaftMessage,
     pub id: SnapshotId,
-    /// The number under which the new rows were staged.
+    /// The id under which the snapshot's rows are stored in the staging table.
     pub stage: u64,
-    /// Whether all old rows are gone.
+    /// Whether all old rows of the replica have been deleted.
     pub is_cleared: bool,
-    /// Ranges still to be cleared: of the old rows, and of the new ones.
+    /// The key ranges that still have to be cleared: the replica's old range, and the snapshot's range.
     #[serde(skip)]
     pub to_clear: Vec<KeyRange>,
-    /// The first staged row that is still to be moved, if it is known.
+    /// The key of the next staged row to move. `None` starts at the first remaining one.
     #[serde(skip)]
     pub next: Option<Vec<u8>>,
 }
 
-/// A replica that is out of service.
+/// A replica that was taken out of service because of corruption or a failed assertion.
 pub struct Quarantined {
-    /// The reason.
+    /// The reason for the quarantine, for logs and status reports.
     pub why: String,
-    /// Zero if the row cannot be read.
+    /// The replica id, or zero if the replica's metadata is unreadable.
     pub replica: ReplicaId,
-    /// The `conf_ver` of the first membership known to include it. Only a removal with a higher one counts.
+    /// The `conf_ver` of the first membership known to include the replica. A removal is honoured only if it has a
+    /// higher one.
     pub first_conf_ver: u64,
-    /// The version of its range; zero if that is not known.
+    /// The epoch version of the replica's key range, or zero if unknown.
     pub version: u64,
-    /// The replicas of its shard, as far as they are known.
+    /// The members of the shard, or empty if they are unknown.
     pub peers: Vec<Peer>,
-    /// The number of its staged rows, if an installation was interrupted.
+    /// The staging id of the snapshot's rows, if the quarantine interrupted an installation.
     pub stage: Option<u64>,
-    /// Whether it was removed from its shard. Then the next turn destroys it.
+    /// Whether the replica was removed from its shard. If so, the next turn destroys it.
     pub is_removed: bool,
 }
 
 impl Replica {
-    /// Its group, if it is open.
+    /// Returns the replica's raft group, or `None` if the replica is being created or is quarantined.
     pub fn group(&self) -> Option<&Group<KvMachine>> {
         match self {
             Self::AwaitingSnapshot(open)
@@ -119,11 +120,12 @@ impl Replica {
     }
 }
 
-/// All replicas of a store. A replica is *open* if it has a group, and *active* if that group takes ticks and messages.
+/// All replicas of a store. A replica is *open* if it has a raft group, and *active* if that group receives ticks and
+/// messages.
 #[derive(Default)]
 pub struct Replicas {
     by_shard: ByShard<Replica>,
-    /// An index, so that no turn searches through all replicas.
+    /// The shards in each replica state. This index saves a turn from scanning all replicas.
     by_state: [BTreeSet<ShardId>; State::COUNT],
 }
 
@@ -147,17 +149,17 @@ impl Replicas {
         }
     }
 
-    /// The replica of `shard`, in any state.
+    /// Returns the replica of `shard`, whatever its state.
     pub fn get(&self, shard: ShardId) -> Option<&Replica> {
         self.by_shard.get(shard)
     }
 
-    /// The shards whose replica is in this state.
+    /// Returns the shards whose replica is in `state`.
     pub fn in_state(&self, state: State) -> &BTreeSet<ShardId> {
         &self.by_state[state as usize]
     }
 
-    /// Whether a replica waits for a snapshot, or installs one.
+    /// Returns whether any replica is waiting for its first snapshot, or is installing a snapshot.
     pub fn awaits_data(&self) -> bool {
         [State::AwaitingSnapshot, State::Installing].into_iter().any(|state| !self.in_state(state).is_empty())
     }
@@ -166,12 +168,12 @@ impl Replicas {
         self.in_state(state).contains(&shard)
     }
 
-    /// The number of replicas that are on disk.
+    /// Returns the number of persisted replicas, which excludes those that the current batch is creating.
     pub fn durable_count(&self) -> usize {
         self.by_shard.len() - self.in_state(State::Creating).len()
     }
 
-    /// The group of an open replica.
+    /// Returns the raft group of `shard`, if its replica is open.
     pub fn group(&self, shard: ShardId) -> Option<&Group<KvMachine>> {
         self.get(shard)?.group()
     }
@@ -183,17 +185,17 @@ impl Replicas {
         }
     }
 
-    /// The groups of all open replicas.
+    /// Returns the raft groups of all open replicas.
     pub fn groups(&self) -> impl Iterator<Item = (ShardId, &Group<KvMachine>)> {
         self.by_shard.iter().filter_map(|(shard, replica)| Some((shard, replica.group()?)))
     }
 
-    /// The descriptor of `shard`, if its replica is open and has data.
+    /// Returns the descriptor of `shard`, if its replica is open and has data.
     pub fn descriptor(&self, shard: ShardId) -> Option<&Shard> {
         Some(self.group(shard)?.machine()?.shard())
     }
 
-    /// The group of an active replica.
+    /// Returns the raft group of `shard`, if its replica is open and is not installing a snapshot.
     pub fn active(&self, shard: ShardId) -> Option<&Group<KvMachine>> {
         self.group(shard).filter(|_| !self.is(shard, State::Installing))
     }
@@ -210,7 +212,7 @@ impl Replicas {
         [State::Creating, State::Installing, State::Quarantined].iter().all(|state| self.in_state(*state).is_empty())
     }
 
-    /// The shards whose replica the next turn destroys.
+    /// Returns the shards whose replica is marked as removed, and will be destroyed by the next turn.
     pub fn removed(&self) -> impl Iterator<Item = ShardId> {
         let quarantined = self.all_quarantined().filter(|(_, quarantined)| quarantined.is_removed);
         self.in_state(State::Removing).iter().copied().chain(quarantined.map(|(shard, _)| shard))
@@ -237,18 +239,19 @@ impl Replicas {
         }
     }
 
-    /// All replicas out of service, ascending by shard.
+    /// Returns all quarantined replicas, ordered by shard id.
     pub fn all_quarantined(&self) -> impl ExactSizeIterator<Item = (ShardId, &Quarantined)> {
         let get = |shard: &ShardId| (*shard, self.quarantined(*shard).expect("it is listed as quarantined"));
         self.in_state(State::Quarantined).iter().map(get)
     }
 
-    /// The machine of a shard that this store leads.
+    /// Returns the state machine of `shard`, if this store is its leader.
     pub fn led_machine(&self, shard: ShardId) -> Option<&KvMachine> {
         self.active(shard).filter(|group| group.leads()).and_then(Group::machine)
     }
 
-    /// The route of `shard` as `store`, this one, knows it. The batch under way may still be creating the replica.
+    /// Returns the locally known route of `shard`, even if the current batch is still creating its replica. `store` is
+    /// the id of this store.
     pub fn route(&self, shard: ShardId, store: StoreId) -> Option<ShardRoute> {
         let created = || {
             let Some(Replica::Creating(creating)) = self.get(shard) else { return None };
@@ -259,7 +262,7 @@ impl Replicas {
         self.group(shard).and_then(route).or_else(created)
     }
 
-    /// The answer to a request that the group of `shard` has refused.
+    /// Converts the error with which the raft group of `shard` rejected a request into the error for the client.
     pub fn refusal_of(&self, shard: ShardId, refused: Refused) -> Refusal {
         match self.group(shard).and_then(route) {
             Some(here) => refusal(refused, here),

@@ -1,5 +1,5 @@
-//! The store's side of [`Readers`](super::Readers): it begins the jobs for requests, entries and pages, and takes the
-//! results of all jobs.
+//! Connects [`Readers`](super::Readers) to the store: starts the read jobs for requests, entries and pages, and handles
+//! the results of all jobs.
 
 use super::{
     job::{Done, Lane, ReadResult},
@@ -14,17 +14,18 @@ use crate::{
     wire::{DataReply, Refusal},
 };
 
-/// Bytes that a cold key brings into the caches at least.
+/// The minimum bytes that prefetching one key loads into the caches: one disk page.
 const PAGE_BYTES: usize = 4096;
 
 impl Store {
-    /// The node runs each [`Send::Read`] and [`Send::Scan`], so that no turn waits for the disk.
+    /// Enables reader threads, so that turns do not wait for the disk. The node must then run each [`Send::Read`] and
+    /// [`Send::Scan`].
     pub fn use_readers(&mut self) {
         self.readers.enable(&self.config, SCAN_BYTES_MAX.get() as u64);
     }
 
-    /// The confirmed read under `token` has missed a row of `view`. It is answered by a turn after the prefetch. False
-    /// if it is to be refused.
+    /// Parks the confirmed read `token`, which needs an uncached row of `view`, and starts a prefetch. A later turn
+    /// serves the read. Returns false if the read cannot be parked and must be rejected.
     pub(in crate::store) fn prefetch_read(&mut self, token: u64, miss: Box<Miss>, view: &View) -> bool {
         probe!(Reads, "a read waits until its cold rows are read");
         let request = self.waiting.get(token).expect("it has just been tried");
@@ -47,7 +48,7 @@ impl Store {
         true
     }
 
-    /// The first of these entries of `shard` has missed a row of `view`.
+    /// Starts a prefetch for the committed `entries` of `shard`, the first of which needs an uncached row of `view`.
     pub(in crate::store) fn prefetch_entries(
         &mut self,
         shard: ShardId,
@@ -58,20 +59,22 @@ impl Store {
             return;
         }
         self.readers.entries.insert(shard, 0);
-        // The pages of all shards have to stay in the caches until their turn, or they would be read again and again.
+        // Divide the limit among all prefetching shards. Their pages must stay cached until they are used, or they
+        // would be evicted and read repeatedly.
         let keys_max = self.config.answers_bytes_max as usize / PAGE_BYTES / self.readers.entries.len();
         let rows = view.prefetcher();
         let read = move || (Done::Entries(shard), prefetch::entries(&rows, &miss, &entries, keys_max));
         self.readers.submit(Lane::Entries, Some(shard), read);
     }
 
-    /// A follower of `shard` needs about `bytes` of old entries, and the first of them is cold.
+    /// Starts a prefetch of about `bytes` of old log entries, which a follower of `shard` needs and which are not
+    /// cached.
     pub(in crate::store) fn prefetch_log(&mut self, shard: ShardId, miss: Box<Miss>, bytes: u64, view: &View) {
         let rows = view.prefetcher();
         self.readers.submit(Lane::Bulk, Some(shard), move || (Done::Log(shard), prefetch::log(&rows, &miss, bytes)));
     }
 
-    /// Reads a page of `shard` from a pinned view, and sends it.
+    /// Reads a page of `shard` from a pinned view, on a reader thread if they are enabled, and sends the page.
     pub(in crate::store) fn read_page(
         &mut self,
         shard: ShardId,
@@ -80,7 +83,7 @@ impl Store {
         self.readers.read_page(shard, read).map_or(Ok(()), |done| self.take_done(done))
     }
 
-    /// A job has ended.
+    /// Handles the result of a read job. An error is saved, and returned by the next turn.
     pub(in crate::store) fn take_read(&mut self, ReadResult { done, shard, error }: ReadResult) {
         if matches!(done, Done::CutPage(_) | Done::ExportPage(_)) {
             self.readers.pages -= 1;
@@ -127,8 +130,8 @@ impl Store {
         Ok(())
     }
 
-    /// A disk that has not given the rows of an entry within an election timeout may hang. The next turn waits for it
-    /// too, so that this store falls silent, and others take over its shards.
+    /// Times out the prefetches for committed entries. If one takes longer than an election timeout, the disk may be
+    /// hung. The next turn then blocks on the disk too, so that this store goes silent and others take over its shards.
     pub(in crate::store) fn tick_readers(&mut self) {
         let ticks_max = self.config.group.election_ticks;
         self.readers.entries.values_mut().for_each(|ticks| *ticks += 1);
@@ -143,13 +146,13 @@ impl Store {
         self.dirty.insert(shard);
     }
 
-    /// Fails with the error of a job.
+    /// Returns the error of a failed read job, if there is one.
     #[inline]
     pub(in crate::store) fn check_readers(&mut self) -> Result<(), EngineError> {
         self.readers.failure.take().map_or(Ok(()), Err)
     }
 
-    /// Passes the jobs of this turn to the node.
+    /// Hands the read jobs queued in this turn to the node.
     #[inline]
     pub(in crate::store) fn send_jobs(&mut self) {
         if !self.readers.jobs.is_empty() {

@@ -1,4 +1,4 @@
-//! A read that a node runs for its store, and its result.
+//! The disk reads that a node runs on reader threads for its store, and their results.
 
 use std::{fmt, time::Duration};
 
@@ -12,40 +12,42 @@ use crate::{
     types::ShardId,
 };
 
-/// The queue in which a job waits. The queues share the threads, but none waits for the backlog of another one.
+/// The queue in which a read job waits. The queues share the reader threads, but a backlog in one does not block the
+/// others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lane {
-    /// The reads of clients.
+    /// Prefetches for client reads.
     Requests,
-    /// The rows of committed entries.
+    /// Prefetches for the rows that committed entries need.
     Entries,
-    /// Work that reads many rows, and gives way to the other two.
+    /// Jobs that read many rows. They have a lower priority than the other two queues.
     Bulk,
 }
 
-/// The kinds of background work that a turn does in slices. Each has one prefetch under way at most.
+/// The kinds of background work that run incrementally, a limited amount per turn. Each kind has at most one prefetch
+/// in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Slice {
     Splits,
     Merges,
-    /// A new leader's search for locks and TTLs.
+    /// A new leader's scan for locks and TTLs.
     Walks,
     LastCopies,
     Garbage,
-    /// The removal of the rows of snapshots that were given up.
+    /// The deletion of the staged rows of aborted snapshots.
     Stages,
     Installations,
 }
 
-/// What a job has read.
+/// The output of a finished read job, which tells the store what work to resume.
 pub enum Done {
-    /// The rows for the read with this token.
+    /// The rows for the client read with this token were prefetched.
     Request(ShardId, u64),
-    /// Nothing, since the sender of that read has given up.
+    /// The client read with this token timed out in the queue, so nothing was read.
     LateRequest(ShardId, u64),
-    /// The rows for the next entries.
+    /// The rows for the shard's next committed entries were prefetched.
     Entries(ShardId),
-    /// Old entries for a follower.
+    /// Old log entries for a lagging follower were prefetched.
     Log(ShardId),
     Slice(Slice),
     CutPage(CutPageRead),
@@ -55,13 +57,14 @@ pub enum Done {
 
 type Work = Box<dyn FnOnce() -> (Done, Result<(), EngineError>) + Send>;
 
-/// A read that waits for the disk. The node must give its result to the store, as
+/// A blocking disk read for a reader thread. The node must pass its result back to the store as
 /// [`Input::Read`](crate::store::Input::Read).
 pub struct ReadJob {
-    /// Its queue.
+    /// The queue in which the job waits for a thread.
     pub lane: Lane,
     shard: Option<ShardId>,
-    /// For a request: the time that its sender still waits, and the result after that time.
+    /// The remaining timeout of the client request, and the output to report if the job is queued for that long. `None`
+    /// for other jobs.
     pub(super) expiry: Option<(Duration, Done)>,
     work: Work,
 }
@@ -70,7 +73,7 @@ pub struct ReadJob {
 pub struct ReadResult {
     pub(super) done: Done,
     pub(super) shard: Option<ShardId>,
-    /// The error of a prefetch.
+    /// The fatal error of the prefetch, if it failed.
     pub(super) error: Option<EngineError>,
 }
 
@@ -79,10 +82,11 @@ impl ReadJob {
         ReadJob { lane, shard, expiry: None, work }
     }
 
-    /// Reads the rows, unless the job has `waited` so long that nobody needs them. It blocks.
+    /// Runs the job, blocking on the disk. Skips the read if its request has timed out after `waited` in the queue.
     pub fn run(self, waited: Duration) -> Box<ReadResult> {
         let (done, result) = match self.expiry {
-            // Otherwise a disk that is overloaded would serve only requests that have timed out.
+            // Skip expired requests. Otherwise an overloaded disk would serve only requests that have already timed
+            // out.
             Some((timeout, late)) if waited >= timeout => (late, Ok(())),
             _ => (self.work)(),
         };
@@ -90,7 +94,8 @@ impl ReadJob {
     }
 }
 
-/// Runs a prefetch. The store meets a damaged row or a panic again by itself, and knows what to do about it.
+/// Runs `prefetch`, ignoring corrupt rows and panics. The store hits those again when it retries the work, and handles
+/// them there.
 pub(super) fn only_fatal(prefetch: impl FnOnce() -> Result<(), EngineError>) -> Result<(), EngineError> {
     match contained(prefetch) {
         Ok(Err(EngineError::Damaged(_) | EngineError::DamagedValue(_))) | Err(_) => Ok(()),

@@ -1,16 +1,18 @@
-//! No turn waits for the disk. The store hands each read of cold rows to its node as a [`ReadJob`], which runs on a
-//! reader thread and returns as an input. There are two kinds of jobs.
+//! Keeps turns from blocking on the disk. The store hands each read of *cold* (uncached) rows to its node as a
+//! [`ReadJob`], which runs on a reader thread and comes back as an input. There are two kinds of jobs.
 //!
-//! - A page of a cut or an export, and a chunk of a snapshot, depend only on a pinned view. The job reads them whole.
-//! - All other work needs the present state of the store. It runs in a turn with [`Patience::Fails`]. At a cold row it
-//!   changes nothing, a job [prefetches](prefetch) the rows, and the work is tried again. So no result of another
-//!   thread can be out of date. Work that keeps missing waits for the disk in the end, since the caches are too small.
+//! - A page of a consistent snapshot or an export, and a chunk of a raft snapshot, depend only on a pinned view. The
+//!   job performs the whole read.
+//! - All other work needs the current state of the store, so it runs in a turn with [`Patience::Fails`]. On a cold row
+//!   the work fails without changing anything, a job [prefetches](prefetch) the rows, and the work is retried. No
+//!   result from another thread can therefore be stale. Work that keeps missing eventually blocks on the disk, since
+//!   the caches are evidently too small.
 //!
-//! A store without readers, as in stories and beside a damaged page, reads everything in its turns.
+//! Without reader threads, as in stories and after a corrupt page was found, a store does all reads in its turns.
 //!
 //! Invariants:
-//! - a turn waits for no row of a user unless its code says so (asserted in `engine/patience.rs`);
-//! - the pages under way fit the memory for answers (asserted).
+//! - a turn never blocks on a user row unless its code explicitly allows that (asserted in `engine/patience.rs`);
+//! - the pages being read fit into the memory for responses (asserted).
 
 mod drive;
 pub mod job;
@@ -27,27 +29,28 @@ use crate::{
     types::ShardId,
 };
 
-/// Pages that are read at once, where the memory for answers has room for them.
+/// The maximum number of pages that are read concurrently. The limit is lower if the response memory cannot hold them.
 const PAGES_MAX: usize = 4;
-/// After so many misses in a row, a slice waits for the disk.
+/// After this many consecutive cache misses, a background task blocks on the disk instead of prefetching again.
 const MISSES_MAX: u8 = 3;
 
-/// The jobs of a store.
+/// The read jobs that a store has queued or running on reader threads.
 #[derive(Default)]
 pub struct Readers {
     is_enabled: bool,
-    /// Those that the node has yet to get.
+    /// Jobs that have not been handed to the node yet.
     jobs: Vec<ReadJob>,
-    /// The kinds of slices whose last try has missed a row.
+    /// The kinds of background work whose last attempt hit an uncached row.
     missed: BTreeMap<Slice, Missed>,
     pages: usize,
     pages_max: usize,
-    /// By shard: the ticks since the prefetch for its entries began.
+    /// For each shard that is prefetching rows for its entries, the ticks since the prefetch began.
     entries: BTreeMap<ShardId, usize>,
-    /// A job has met an error of the disk, which ends the node.
+    /// The first disk error that a job has reported. The next turn returns it, which makes the node exit.
     failure: Option<EngineError>,
 }
 
+/// The consecutive cache misses of one kind of background work, and whether its prefetch is still in flight.
 #[derive(Default)]
 struct Missed {
     times: u8,
@@ -65,13 +68,13 @@ impl Readers {
         self.is_enabled
     }
 
-    /// Whether the next turn has a job or an error to pass on.
+    /// Returns whether the next turn has a job or an error to pass to the node.
     #[inline]
     pub fn has_work(&self) -> bool {
         !self.jobs.is_empty() || self.failure.is_some()
     }
 
-    /// Runs `read`, which belongs to `shard`, on a reader thread.
+    /// Queues `read` for a reader thread. An error of the read is attributed to `shard`.
     pub fn submit(
         &mut self,
         lane: Lane,
@@ -82,13 +85,13 @@ impl Readers {
         self.jobs.push_mut(ReadJob::new(lane, shard, Box::new(read)))
     }
 
-    /// Whether another page may be read now.
+    /// Returns whether another page read may start without exceeding the concurrency limit.
     #[inline]
     pub fn has_room_for_page(&self) -> bool {
         !self.is_enabled || self.pages < self.pages_max
     }
 
-    /// Gives the page at once if there are no readers.
+    /// Queues a page read and returns `None`. If reader threads are disabled, reads the page inline and returns it.
     fn read_page(&mut self, shard: ShardId, read: impl FnOnce() -> Done + Send + 'static) -> Option<Done> {
         invariant!(self.has_room_for_page(), "over {} pages are read at once", self.pages_max);
         if !self.is_enabled {
@@ -99,17 +102,18 @@ impl Readers {
         None
     }
 
-    /// Whether work of this kind waits for a prefetch.
+    /// Returns whether background work of the kind `slice` is waiting for a prefetch.
     #[inline]
     pub fn is_reading(&self, slice: Slice) -> bool {
         !self.missed.is_empty() && self.missed.get(&slice).is_some_and(|missed| missed.is_reading)
     }
 
-    /// Does a slice of background work, which scans `view` up to `end` and about `bytes` at most. `None` if it has to
-    /// wait for rows. So `work` must leave its state fit for another try when it fails with [`EngineError::Cold`].
+    /// Runs one increment of background work, which scans at most about `bytes` of `view`, up to the key `end`. Returns
+    /// `None` if the work has to wait for a prefetch. `work` must therefore be safe to retry after it fails with
+    /// [`EngineError::Cold`].
     ///
-    /// It must fail so even after some rows. If a prefetch evicts its own rows, each try does only one or two of them,
-    /// and nothing but the count of misses ends that.
+    /// `work` must return that error even if it has already processed some rows. If a prefetch evicts its own rows,
+    /// each attempt processes only one or two, and only the miss count breaks that cycle.
     pub fn try_slice<T>(
         &mut self,
         slice: Slice,

@@ -1,4 +1,5 @@
-//! The rows that requests, entries and slices are about to read. A wrong guess here costs time, and nothing else.
+//! Predicts and prefetches the rows that requests, entries and background work are about to read. A wrong prediction
+//! only costs time.
 
 use bytes::Bytes;
 
@@ -11,17 +12,17 @@ use crate::{
     wire::{Op, RangeOp, TxnOp, decode},
 };
 
-/// Keys whose rows one job reads for entries at most, and the rest of their last entry.
+/// The maximum number of keys that one job prefetches for entries, exceeded only to finish the last entry.
 const KEYS_MAX: usize = 512;
-/// Bytes of rows that are read for a command that scans, such as a sweep of deleted rows.
+/// The bytes of rows prefetched for a command that scans a range, such as a sweep of deleted rows.
 const COMMAND_SCAN_BYTES: usize = 1 << 20;
-/// Bytes of a short row, about.
+/// The assumed size of a short row in bytes, used to turn a byte limit into a row limit.
 const SHORT_ROW_BYTES: usize = 64;
 
-/// The rows for a read. A page has `page_bytes` at most.
+/// Prefetches the rows for the read `op`. `page_bytes` is the maximum size of a result page.
 pub fn request(rows: &Prefetcher, op: &Op, page_bytes: usize) -> Result<(), EngineError> {
     let page = |range: &KeyRange, rows_max: u32, bytes_max: u32, depth| {
-        // A page does not count the heads of its rows.
+        // Prefetch an eighth more, because the page limit does not count row headers.
         let bytes = page_bytes.min(bytes_max as usize);
         let limits = (rows_max as usize, bytes + bytes / 8);
         rows.range_in(order_of(op), Table::Data, (&range.start, &range.end), limits, depth)
@@ -44,8 +45,8 @@ pub fn request(rows: &Prefetcher, op: &Op, page_bytes: usize) -> Result<(), Engi
     })
 }
 
-/// The rows for a read that has missed one after [`request`]. A page passes over deleted rows and locks, which count
-/// only as bytes.
+/// Prefetches more rows for a read that still hit an uncached row after [`request`]. That happens when a scan skips
+/// deleted rows and locks, which count towards its byte limit but not its row limit.
 pub fn rest_of_request(rows: &Prefetcher, op: &Op, miss: &Miss, page_bytes: usize) -> Result<(), EngineError> {
     let depth = match op {
         Op::Read(_) | Op::Txn(_) => return request(rows, op, page_bytes),
@@ -64,7 +65,8 @@ fn order_of(op: &Op) -> Order {
     if let Op::Scan { order, .. } = op { *order } else { Order::Ascending }
 }
 
-/// The row that an entry has missed, and those that the commands in `entries` name: about `keys_max`.
+/// Prefetches the uncached row in `miss`, and the rows that the commands in `entries` refer to, up to about `keys_max`
+/// keys.
 pub fn entries(rows: &Prefetcher, miss: &Miss, entries: &[Bytes], keys_max: usize) -> Result<(), EngineError> {
     only_fatal(|| {
         let mut wanted = Vec::new();
@@ -98,13 +100,13 @@ fn add_keys(command: Command, wanted: &mut Vec<(Bytes, Depth)>) {
     }
 }
 
-/// So many `bytes` of a raft log, from the entry that a read has missed on.
+/// Prefetches about `bytes` of a raft log, starting at the uncached entry in `miss`.
 pub fn log(rows: &Prefetcher, miss: &Miss, bytes: u64) -> Result<(), EngineError> {
     let range = (&miss.key[..], miss.scan_end.as_deref().unwrap_or_default());
     only_fatal(|| rows.range(miss.table, range, (usize::MAX, bytes as usize), Depth::Value))
 }
 
-/// The rows of a slice that has missed a row, from there up to `end`.
+/// Prefetches the rows for one increment of background work, from the uncached row in `miss` up to `end`.
 pub fn slice(rows: &Prefetcher, slice: Slice, miss: &Miss, end: &[u8], bytes: u64) -> Result<(), EngineError> {
     let range = (&miss.key[..], miss.scan_end.as_deref().unwrap_or(end));
     let limits = (SLICE_ROWS.get(), bytes as usize);
@@ -113,13 +115,14 @@ pub fn slice(rows: &Prefetcher, slice: Slice, miss: &Miss, end: &[u8], bytes: u6
             Slice::Walks => rows.flagged((&miss.key, end), limits.0),
             Slice::Merges => rows.range(miss.table, range, (usize::MAX, limits.1), Depth::Value),
             Slice::LastCopies => rows.range(miss.table, range, limits, Depth::Value),
-            // An installation removes old rows, and then moves the staged ones.
+            // An installation first deletes the old rows, and then moves the staged ones. Only the move needs the
+            // values.
             Slice::Installations if miss.table == Table::Stage => rows.range(miss.table, range, limits, Depth::Value),
             Slice::Splits | Slice::Garbage | Slice::Stages | Slice::Installations => {
                 rows.range(miss.table, range, limits, Depth::Head)
             }
         }?;
-        // A head may be longer than its first byte suggests.
+        // Fetch the missed value explicitly: a row's header may be longer than its first byte suggests.
         if miss.is_value { rows.keys(miss.table, &[(&miss.key, Depth::Value)]) } else { Ok(()) }
     })
 }

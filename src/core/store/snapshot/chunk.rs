@@ -1,4 +1,4 @@
-//! Reads a chunk of an outgoing snapshot. It depends only on the snapshot's view, so any thread can read it.
+//! Reads a chunk of an outgoing snapshot. The read depends only on the snapshot's view, so it can run on any thread.
 
 use crate::{
     engine::{EngineError, Table, View},
@@ -7,12 +7,12 @@ use crate::{
     wire::{RaftMessage, SnapshotChunk, SnapshotId, SnapshotRow},
 };
 
-/// A chunk that is to be read.
+/// The parameters for reading one chunk of an outgoing snapshot.
 pub struct ChunkJob {
     pub id: SnapshotId,
     pub number: u32,
     pub head: RaftMessage,
-    /// The keys of this chunk and of all later ones.
+    /// The key range that this chunk and all later chunks cover.
     pub range: KeyRange,
     pub bytes_max: u64,
     pub view: View,
@@ -21,16 +21,16 @@ pub struct ChunkJob {
 /// The result of a [`ChunkJob`].
 pub struct ChunkRead {
     pub id: SnapshotId,
-    /// The inner error is the reason for a quarantine.
+    /// The chunk that was read. The inner error reports a corrupt row or a panic, for which the replica is quarantined.
     pub chunk: Result<Result<Chunk, String>, EngineError>,
 }
 
-/// A chunk that is ready to be sent.
+/// A snapshot chunk that is ready to be sent.
 pub struct Chunk {
     pub message: Box<SnapshotChunk>,
-    /// The limit by which it was read.
+    /// The size limit with which the chunk was read. A resend must use the same limit to get the same rows.
     pub bytes_max: u64,
-    /// The first key of the next chunk, if there is one.
+    /// The first key of the next chunk, or `None` if this chunk is the last.
     pub rest: Option<Vec<u8>>,
 }
 
@@ -46,7 +46,8 @@ impl ChunkJob {
     }
 }
 
-/// Rows of about `bytes_max` bytes, at least one, and the first key of the next chunk.
+/// Reads about `bytes_max` bytes of rows from `range`, and at least one row. Also returns the first key of the next
+/// chunk, if any rows remain.
 fn read(view: &View, range: &KeyRange, bytes_max: u64) -> Result<(Vec<SnapshotRow>, Option<Vec<u8>>), EngineError> {
     let (mut rows, mut bytes) = (Vec::new(), 0);
     for row in view.scan(Table::Data, &range.start, &range.end)? {

@@ -1,4 +1,4 @@
-//! The store's side of snapshots: it asks and informs the raft groups, and changes the states of their replicas.
+//! Connects snapshot transfers to the store: calls into the raft groups, and changes the states of their replicas.
 
 use std::collections::BTreeSet;
 
@@ -35,7 +35,7 @@ impl Store {
         self.touch(shard);
     }
 
-    /// The receiver answered a chunk.
+    /// Handles the receiver's acknowledgement of a snapshot chunk.
     pub(in crate::store) fn chunk_ack(&mut self, ack: SnapshotAck) {
         let (shard, replica) = (ack.shard, ack.replica.replica);
         match self.features.sending.acknowledge(&ack, &mut self.windows) {
@@ -45,24 +45,25 @@ impl Store {
         }
     }
 
-    /// A chunk has arrived.
+    /// Handles an incoming snapshot chunk, rejecting it if the disk is full or the replica is quarantined.
     pub(in crate::store) fn step_chunk(&mut self, chunk: SnapshotChunk) {
-        // The chunks of a snapshot that is being installed only ask for its progress.
+        // Skip the space check during an installation: chunks that arrive then only poll for its progress.
         let has_space =
             self.replicas.is(chunk.head.shard, State::Installing) || self.has_space_for_snapshot(&chunk.head);
         if has_space && self.admit_message(&chunk.head) {
             self.take_chunk(chunk);
         } else if !has_space || self.replicas.quarantined(chunk.head.shard).is_some() {
-            // Without a refusal the sender would wait for its time-out.
+            // Reject explicitly, or the sender would wait until its timeout.
             answer(&chunk, SnapshotState::Refused, &mut self.out);
         }
     }
 
-    /// A chunk for a replica that is here.
+    /// Handles a snapshot chunk for a replica that exists on this store.
     fn take_chunk(&mut self, chunk: SnapshotChunk) {
         let shard = chunk.head.shard;
         if let Some(Installing { head, id, .. }) = self.replicas.installing_mut(shard) {
-            // Without an answer the sender would begin a newer snapshot, whose installation takes as long.
+            // Report progress. Without a response, the sender would start a newer snapshot, which would take just as
+            // long to install.
             if (*id, head.from) == (chunk.id, chunk.head.from) {
                 planted!(InstallSilently, return);
                 probe!(Snapshots, "the sender of a snapshot hears that its installation goes on");
@@ -80,7 +81,8 @@ impl Store {
         }
     }
 
-    /// Stages chunks, as many as the budget allows. A complete snapshot goes on to be installed.
+    /// Stages as many received chunks as the turn's budget allows, and starts installing each snapshot that is
+    /// complete.
     pub(in crate::store) fn work_on_receiving(&mut self, batch: &mut Batch) -> Result<Commit, EngineError> {
         let mut commit = Commit::Deferred;
         let mut budget = Budget::of_bytes(self.config.snapshot_chunk_bytes);
@@ -103,8 +105,8 @@ impl Store {
         Ok(commit)
     }
 
-    /// Continues the installations on disk, unless a replica cannot be opened. Gives the numbers of all stages that are
-    /// still needed.
+    /// Resumes the snapshot installations that are recorded on disk, except for replicas that could not be opened.
+    /// Returns the staging ids whose rows are still needed.
     pub(in crate::store) fn read_installing(&mut self, view: &View) -> Result<BTreeSet<u64>, EngineError> {
         let mut stages = BTreeSet::new();
         for row in view.scan(Table::Install, &[], &[])? {
@@ -112,7 +114,7 @@ impl Store {
             let shard = shard_of(&key)?;
             let read = decode(&row).ok().filter(|installing: &Installing| installing.head.shard == shard);
             let Some(mut installing) = read else {
-                // It is not known which of its rows are gone.
+                // Without the record, there is no way to tell which of the replica's rows were already deleted.
                 self.quarantine(shard, "the installation record cannot be decoded".into());
                 continue;
             };
@@ -130,7 +132,8 @@ impl Store {
         Ok(stages)
     }
 
-    /// All chunks of a snapshot are staged. Says whether its installation begins.
+    /// Validates a fully staged snapshot, and starts installing it if raft still needs it. Returns whether the
+    /// installation started.
     fn check_and_install(&mut self, receiving: Receiving, batch: &mut Batch) -> Result<bool, EngineError> {
         let shard = receiving.head.shard;
         let range = receiving.head.range.clone().expect("a snapshot is received under its range");
@@ -150,7 +153,7 @@ impl Store {
         }
         let Receiving { head, id, stage, is_in_place, .. } = receiving;
         let to_clear = if is_in_place {
-            // The record below keeps the rows from here on. Its stage is empty, so nothing is left to move.
+            // From here on, the installation record protects the rows. Nothing was staged, so nothing has to be moved.
             Garbage::mark_finished(shard, batch);
             Vec::new()
         } else {
@@ -165,10 +168,10 @@ impl Store {
         Ok(true)
     }
 
-    /// The replica of `shard` is about to skip a split, and to have only the keys in `range`. The snapshot is no copy of
-    /// its other rows.
+    /// Preserves the rows outside `range` that the replica of `shard` loses by installing a snapshot from after a
+    /// split. The snapshot contains no copy of those rows.
     fn spare_other_half(&mut self, shard: ShardId, range: &KeyRange, batch: &mut Batch) {
-        // An earlier mark leaves these rows to its sweep as well, which has to begin anew.
+        // If the shard already has spared rows, the same sweep covers these too, and has to start over.
         probe!(Snapshots, "a replica that skips a split spares the rows of the other half");
         self.keys.garbage.spare(shard, self.config.group.election_ticks as u64, batch);
         planted!(SweepSkippedHalf, return);
@@ -177,7 +180,8 @@ impl Store {
         self.keep_rows(&rows, Some(range), batch);
     }
 
-    /// Continues all installations. If all rows of one are in place, raft gets its snapshot in this turn.
+    /// Continues all snapshot installations. Passes those whose rows are all in place to raft in this turn, and returns
+    /// them.
     pub(in crate::store) fn work_on_installing(&mut self, batch: &mut Batch) -> Result<Vec<Installing>, EngineError> {
         let mut budget = Budget::of_bytes(self.config.snapshot_chunk_bytes);
         let (mut in_place, mut broken) = (Vec::new(), Vec::new());
@@ -205,9 +209,11 @@ impl Store {
         Ok(installed)
     }
 
-    /// Ends the installations whose snapshots raft took in this turn: the replicas hold the keys now, and the
-    /// reservations end. If a replica was quarantined in that step, its data are new, but its group row is still the
-    /// old one. So its row in `Table::Install` stays, and the installation goes on when the replica is opened again.
+    /// Completes the installations whose snapshots raft accepted in this turn: releases the reservations, since the
+    /// replicas now hold the keys, and acknowledges the snapshots.
+    ///
+    /// A replica that was quarantined in that step has the new rows but its old metadata. Its record in
+    /// `Table::Install` is kept, so that the installation resumes when the replica is reopened.
     pub(in crate::store) fn acknowledge_installed(&mut self, installed: Vec<Installing>, batch: &mut Batch) {
         for Installing { head, id, stage, .. } in installed {
             if let Some(quarantined) = self.replicas.quarantined_mut(head.shard) {

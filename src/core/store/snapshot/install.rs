@@ -1,16 +1,16 @@
-//! A snapshot replaces a replica's data, in slices: the old rows are removed, then the staged rows are moved to their
-//! place. The progress is durable ([`Table::Install`]), so that it continues after a crash. The last batch installs
-//! raft's state with the machine's row.
+//! Installs a snapshot incrementally: deletes the replica's old rows, and then moves the staged rows into place. The
+//! progress is persisted ([`Table::Install`]), so that the installation resumes after a crash. The last batch writes
+//! the raft state together with the state machine's metadata.
 //!
 //! Invariants:
-//! - a replica takes part in nothing while its data are replaced: it gets no tick or message, and refuses requests.
-//!   It is not destroyed either, unless it is quarantined (story `no_read_sees_a_half_installed_snapshot`);
-//! - an installation begins only if raft will take the snapshot, and nothing can change that until its end
+//! - a replica is inactive while its data is being replaced: it receives no ticks or messages, and rejects requests. It
+//!   is not destroyed either, unless it is quarantined (story `no_read_sees_a_half_installed_snapshot`);
+//! - an installation begins only if raft will accept the snapshot, and nothing can change that before it finishes
 //!   (check `quarantined`);
-//! - rows are moved only after all old ones are gone. The batch that moves the first row also records that
-//!   (story `an_installation_survives_crashes`);
-//! - the row of an installation is removed in the batch in which raft takes the snapshot, or in that which destroys the
-//!   replica (test `the_receiver_of_a_snapshot_crashes_at_every_step`).
+//! - staged rows are moved only after all old rows are deleted. The batch that moves the first row also records that
+//!   the deletion is complete (story `an_installation_survives_crashes`);
+//! - the installation record is deleted in the batch in which raft accepts the snapshot, or in the batch that destroys
+//!   the replica (test `the_receiver_of_a_snapshot_crashes_at_every_step`).
 
 use bytes::Bytes;
 
@@ -31,7 +31,7 @@ use crate::{
 };
 
 impl Installing {
-    /// The range of the new rows.
+    /// Returns the key range of the snapshot.
     pub fn range(&self) -> Option<&KeyRange> {
         self.head.range.as_ref()
     }
@@ -40,7 +40,7 @@ impl Installing {
         batch.put(Table::Install, group_key(self.head.shard), encode(self).into());
     }
 
-    /// Works until the budget is used up. True when all rows are in place.
+    /// Deletes old rows and moves staged rows until the budget is exhausted. Returns true once all rows are in place.
     pub(super) fn work(&mut self, batch: &mut Batch, budget: &mut Budget) -> Result<bool, EngineError> {
         planted!(KeepOldRows, self.to_clear.clear());
         while let Some(range) = self.to_clear.first_mut().filter(|_| !budget.is_over()) {
@@ -60,7 +60,7 @@ impl Installing {
         self.unstage(batch, budget)
     }
 
-    /// Moves staged rows to their place. True when there are no more.
+    /// Moves staged rows into the data table, as many as `budget` allows. Returns true once none are left.
     fn unstage(&mut self, batch: &mut Batch, budget: &mut Budget) -> Result<bool, EngineError> {
         assert!(self.is_cleared, "rows of a snapshot are moved before the old ones are gone");
         let (first, end) = (stage_key(self.stage, &[]), stage_key(self.stage + 1, &[]));
@@ -80,18 +80,19 @@ impl Installing {
     }
 }
 
-/// Whether the old range reaches beyond the new one, by the keys of a split that this replica never applied.
+/// Returns whether the replica's range extends beyond the snapshot's, because the replica never applied a split.
 pub fn skips_split(head: &RaftMessage, replicas: &Replicas) -> bool {
     head.range.as_ref().zip(replicas.descriptor(head.shard)).is_some_and(|(new, old)| !new.covers(&old.range))
 }
 
-/// The new range, and the old one unless its rows are spared.
+/// Returns the ranges to clear before installing a snapshot: the snapshot's range, and the replica's old range unless
+/// its rows are spared.
 pub fn to_clear(head: &RaftMessage, replicas: &Replicas, garbage: &Garbage) -> Vec<KeyRange> {
     let old = replicas.descriptor(head.shard).filter(|_| !garbage.has_spared(head.shard));
     head.range.iter().chain(old.map(|old| &old.range)).cloned().collect()
 }
 
-/// Whether the snapshot's sums match the staged rows, and its range is the reserved one.
+/// Returns whether the staged rows match the sender's stats, and the snapshot's shard and range match its header.
 pub fn is_intact(receiving: &Receiving, view: &View) -> Result<bool, EngineError> {
     let (head, shard) = (&receiving.head, receiving.head.shard);
     let senders_machine = contained_rows(|| Group::<KvMachine>::machine_of(head, view))?;

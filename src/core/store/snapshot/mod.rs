@@ -1,4 +1,4 @@
-//! Snapshots: the leader's store sends the rows in chunks, and the follower's store receives and installs them.
+//! Raft snapshots: the leader's store sends the rows in chunks, and the follower's store receives and installs them.
 
 pub mod chunk;
 mod drive;

@@ -1,13 +1,14 @@
-//! Incoming snapshots. Chunks are staged under a number ([`Table::Stage`]) until the last one is there. The replica
-//! does not change meanwhile. A replica without data has nothing to keep, so its rows are written in place, and only
-//! once. No read finds them before the installation, and they are garbage if the snapshot is given up.
+//! Incoming raft snapshots. Chunks are written to a staging table ([`Table::Stage`]) under a staging id until the last
+//! one arrives, and the replica is unchanged meanwhile. A replica without data has nothing to preserve, so its rows are
+//! written directly in place, and only once. Those rows are invisible to reads until the installation, and become
+//! garbage if the snapshot is aborted.
 //!
 //! Invariants:
 //! - the keys of a snapshot are reserved from its first chunk on, so that no other replica takes them (asserted);
-//! - a chunk is acknowledged when it is durable. Chunks are staged in order, and a limited number of early ones wait
-//!   (asserted, test `chunks_wait_in_whatever_order_they_come_and_memory_is_bounded`);
-//! - after a restart the rows so far are useless: they are removed in slices, and the sender begins again
-//!   (story `a_receiver_that_restarts_begins_anew`).
+//! - a chunk is acknowledged once it is durable. Chunks are staged in order, and a limited number of out-of-order
+//!   chunks are buffered (asserted, test `chunks_wait_in_whatever_order_they_come_and_memory_is_bounded`);
+//! - a restart discards a partial snapshot: its rows are deleted incrementally, and the sender starts over (story
+//!   `a_receiver_that_restarts_begins_anew`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,30 +33,31 @@ use crate::{
     wire::{RaftMessage, SnapshotAck, SnapshotChunk, SnapshotId, SnapshotState},
 };
 
-/// Snapshots received at once. More are refused, and sent again later.
+/// The maximum number of snapshots received concurrently. Further ones are rejected, and their senders retry later.
 const RECEIVING_MAX: Threshold<usize> = threshold!("snapshots-received", 64);
-/// Chunks ahead of the next one that may wait. Others are dropped, and sent again.
+/// How far ahead of the next expected chunk a chunk may be and still be buffered. Later chunks are dropped and resent.
 const WAITING_MAX: Threshold<u32> = threshold!("chunks-ahead", 64);
-/// A snapshot without progress is given up after this many election time-outs. Its sender gives up sooner.
+/// An incoming snapshot is aborted after this many election timeouts without progress. The sender times out sooner.
 const PATIENCE_ELECTIONS: u64 = 8;
 
-/// An incoming snapshot.
+/// The state of one incoming snapshot.
 pub struct Receiving {
-    /// raft's message. It is given to raft when all rows are in place.
+    /// The raft snapshot message, which is passed to raft once all rows are in place.
     pub head: RaftMessage,
     pub id: SnapshotId,
     term: u64,
-    /// The number under which its rows are staged.
+    /// The id under which the snapshot's rows are stored in the staging table.
     pub stage: u64,
-    /// Whether its rows go to [`Table::Data`] instead. The first chunk decides.
+    /// Whether the rows are written directly to [`Table::Data`] instead of being staged. Decided at the first chunk.
     pub is_in_place: bool,
     next: u32,
-    /// Early chunks by number, from `next` on.
+    /// Received chunks that are not staged yet, by chunk number, from `next` on.
     waiting: BTreeMap<u32, SnapshotChunk>,
-    /// The sums over all staged rows.
+    /// The stats of all rows staged so far, to be verified against the sender's.
     pub sums: Sums,
     silent_ticks: u64,
-    /// Bytes of the longest chunk so far. The next one may take as long on a narrow link.
+    /// The size of the largest chunk so far, in bytes. The timeout grows with it, since such a chunk takes long on a
+    /// slow link.
     longest: u64,
 }
 
@@ -64,12 +66,12 @@ impl Receiving {
         self.id == chunk.id && self.head.from == chunk.head.from
     }
 
-    /// Whether the chunk belongs to a later snapshot: of a leader in a later term, or a later one of the same leader.
+    /// Returns whether `chunk` belongs to a newer snapshot: one from a later term, or a later one from the same leader.
     fn is_older_than(&self, chunk: &SnapshotChunk) -> bool {
         (self.term, self.id) < (term(&chunk.head), chunk.id)
     }
 
-    /// Takes a chunk that is not staged yet. It may be early.
+    /// Buffers a chunk, which may arrive out of order. Drops it if it is already staged or too far ahead.
     fn take(&mut self, chunk: SnapshotChunk) {
         (self.silent_ticks, self.longest) = (0, self.longest.max(chunk.bytes()));
         if chunk.number.checked_sub(self.next).is_some_and(|ahead| ahead < WAITING_MAX.get()) {
@@ -91,37 +93,38 @@ pub fn ack(head: &RaftMessage, id: SnapshotId, state: SnapshotState) -> Send {
     Send::ChunkAck { to: head.from.store, ack: SnapshotAck { shard: head.shard, replica: head.to, id, state } }
 }
 
-/// Answers a chunk without waiting for the batch.
+/// Acknowledges or rejects `chunk` with `state`, without waiting for the batch to commit.
 pub fn answer(chunk: &SnapshotChunk, state: SnapshotState, out: &mut StoreReady) {
     out.send_before_commit.push(ack(&chunk.head, chunk.id, state));
 }
 
-/// A snapshot was refused: another replica has its keys, or too many snapshots arrive.
+/// The error for a rejected snapshot: another owner has its keys, or too many snapshots are being received.
 pub struct Occupied;
 
-/// Incoming snapshots, and stages to be removed.
+/// The incoming snapshots of a store, and the staged rows that still have to be deleted.
 #[derive(Default)]
 pub struct Receivings {
     by_shard: BTreeMap<ShardId, Receiving>,
-    /// Stages whose rows are not needed any more, each with the key from which on they are still there.
+    /// The staging ids whose rows are no longer needed, each with the key at which to resume deleting.
     stale: BTreeMap<u64, Vec<u8>>,
     last_stage: u64,
-    /// The shards after this one go first, since a sender gives up a snapshot that stands still.
+    /// The last shard whose chunks were staged. Staging resumes after it, round-robin, because a sender aborts a
+    /// snapshot that makes no progress.
     last_served: ShardId,
 }
 
 impl Receivings {
-    /// The number of incoming snapshots.
+    /// Returns the number of incoming snapshots.
     pub fn len(&self) -> usize {
         self.by_shard.len()
     }
 
-    /// Whether a snapshot for the replica of `shard` arrives.
+    /// Returns whether a snapshot of `shard` is being received.
     pub fn has(&self, shard: ShardId) -> bool {
         self.by_shard.contains_key(&shard)
     }
 
-    /// The shards whose snapshots bring keys of `right`, and are not newer than it.
+    /// Returns the shards whose incoming snapshots overlap `right`, and have no newer epoch version than it.
     pub fn older_in(&self, right: &Shard) -> Vec<ShardId> {
         let is_older = |head: &RaftMessage| {
             let is_within = head.range.as_ref().is_some_and(|range| range.overlaps(&right.range));
@@ -130,7 +133,8 @@ impl Receivings {
         self.by_shard.iter().filter(|(_, receiving)| is_older(&receiving.head)).map(|(shard, _)| *shard).collect()
     }
 
-    /// Finds the stages on disk. All but those in `installing` are to be removed.
+    /// Finds the staged rows on disk at startup, and schedules them for deletion unless their staging id is in
+    /// `installing`.
     pub fn open(view: &View, installing: &BTreeSet<u64>) -> Result<Receivings, EngineError> {
         let mut receivings = Receivings::default();
         while let Some(row) = view.scan_glimpses(Table::Stage, &stage_key(receivings.last_stage + 1, &[]), &[])?.next()
@@ -148,22 +152,23 @@ impl Receivings {
         Ok(receivings)
     }
 
-    /// Whether there are rows to stage or to remove.
+    /// Returns whether any snapshot has its next chunk ready to be staged.
     pub fn has_rows_to_copy(&self) -> bool {
         self.by_shard.values().any(Receiving::has_next)
     }
 
-    /// Whether [`Self::sweep_stages`] has something to remove.
+    /// Returns whether [`Self::sweep_stages`] has rows to delete.
     pub fn has_stale_rows(&self) -> bool {
         !self.stale.is_empty()
     }
 
-    /// The rows of this stage are not needed any more.
+    /// Schedules the rows with the staging id `stage` for deletion.
     pub fn discard(&mut self, stage: u64) {
         self.stale.insert(stage, stage_key(stage, &[]));
     }
 
-    /// Takes a chunk of a snapshot that its replica needs.
+    /// Accepts a chunk of a snapshot that its replica needs. The first chunk of a newer snapshot replaces the one in
+    /// progress.
     pub fn take(&mut self, chunk: SnapshotChunk, keys: &mut KeySpace, out: &mut StoreReady) -> Result<(), Occupied> {
         match self.by_shard.get_mut(&chunk.head.shard) {
             Some(current) if current.is_of(&chunk) => {
@@ -209,14 +214,15 @@ impl Receivings {
         Ok(())
     }
 
-    /// Gives up the incoming snapshot of `shard`, if there is one.
+    /// Aborts the incoming snapshot of `shard`, if there is one.
     pub fn stop(&mut self, shard: ShardId, keys: &mut KeySpace) {
         if let Some(receiving) = self.by_shard.remove(&shard) {
             self.give_up(&receiving, keys);
         }
     }
 
-    /// Frees the keys of a snapshot that is not listed any more, and has its rows removed.
+    /// Releases the key reservation of an aborted snapshot, and schedules its rows for deletion. The snapshot must
+    /// already be removed from `by_shard`.
     pub fn give_up(&mut self, receiving: &Receiving, keys: &mut KeySpace) {
         let shard = receiving.head.shard;
         match receiving.head.range.clone().filter(|_| receiving.is_in_place) {
@@ -230,7 +236,7 @@ impl Receivings {
         keys.end_reservation(shard);
     }
 
-    /// Gives up the snapshots whose senders are silent.
+    /// Aborts the snapshots whose senders have timed out.
     pub fn tick(&mut self, config: &StoreConfig, keys: &mut KeySpace) {
         let patience = PATIENCE_ELECTIONS * config.group.election_ticks as u64;
         let mut silent = Vec::new();
@@ -244,7 +250,7 @@ impl Receivings {
         silent.into_iter().for_each(|shard| self.stop(shard, keys));
     }
 
-    /// The shards whose next chunk is here, in the order in which they are served.
+    /// Returns the shards whose next chunk has arrived, in round-robin order.
     pub fn with_chunks(&self) -> Vec<ShardId> {
         let have_chunks = self.by_shard.iter().filter(|(_, receiving)| receiving.has_next());
         let mut shards: Vec<_> = have_chunks.map(|(shard, _)| *shard).collect();
@@ -252,8 +258,8 @@ impl Receivings {
         shards
     }
 
-    /// Stages chunks of `shard` within the budget. Gives the snapshot if it is complete, or the reason for a
-    /// quarantine.
+    /// Stages the buffered chunks of `shard` within the budget. Returns the snapshot once it is complete. An error is
+    /// the reason to quarantine the replica.
     pub fn stage_chunks(
         &mut self,
         shard: ShardId,
@@ -286,7 +292,7 @@ impl Receivings {
         Ok(None)
     }
 
-    /// Removes a slice of stages that are not needed any more.
+    /// Deletes the staged rows of aborted snapshots, as many as `budget` allows.
     pub fn sweep_stages(&mut self, batch: &mut Batch, budget: &mut Budget) -> Result<(), EngineError> {
         while let Some(mut stage) = self.stale.first_entry().filter(|_| !budget.is_over()) {
             match clear(Table::Stage, stage.get(), &stage_key(stage.key() + 1, &[]), batch, budget)? {
@@ -298,7 +304,8 @@ impl Receivings {
     }
 }
 
-/// Staging is copying, which the store paces by [`Receivings::has_rows_to_copy`].
+/// This feature does not implement `has_work`. Staging is background work, which the store paces through
+/// [`Receivings::has_rows_to_copy`].
 impl Feature for Receivings {
     fn replica_gone(&mut self, shard: ShardId, cx: &mut Context) {
         self.stop(shard, cx.keys);
@@ -314,8 +321,8 @@ fn stage(
 ) -> Result<(), EngineError> {
     let shard = receiving.head.shard;
     let range = receiving.head.range.as_ref().expect("a snapshot is received under its range");
-    // Rows without an owner may be spared, or be those of a quarantined replica. They stay until the installation.
-    // That takes one lookup for each snapshot.
+    // Write in place only if the range is empty. Unowned rows there may be in their grace period or belong to a
+    // quarantined replica, and must stay until the installation. The check costs one lookup per snapshot.
     let is_empty =
         || Ok::<_, EngineError>(batch.scan_glimpses(Table::Data, &range.start, &range.end)?.next().is_none());
     if chunk.number == 0 && !has_data && Patience::Waits.run(is_empty)? {

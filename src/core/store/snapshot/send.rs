@@ -1,14 +1,14 @@
-//! Outgoing snapshots. A leader announces one, and its rows are read from the view of that turn, chunk by chunk, as the
-//! receiver acknowledges them.
+//! Outgoing raft snapshots. When a leader starts a snapshot, the store pins the view of that turn, and reads the rows
+//! from it chunk by chunk as the receiver acknowledges them.
 //!
 //! Invariants:
-//! - all chunks of a snapshot come from one view, that of its index
-//!   (story `what_is_written_during_a_snapshot_follows_it`);
-//! - at most `max-concurrency-snap-chunks` chunks of all snapshots are on their way, and to one store about the bytes
-//!   of its [window](Windows) (asserted);
-//! - a chunk that is sent again has the same rows (asserted);
-//! - a snapshot ends when its receiver makes no progress, or after a fixed time, since its view costs disk space. Then
-//!   raft begins another one (check V).
+//! - all chunks of a snapshot come from one view, which matches the snapshot's index (story
+//!   `what_is_written_during_a_snapshot_follows_it`);
+//! - at most `max-concurrency-snap-chunks` chunks are in flight across all snapshots, and the bytes in flight to one
+//!   store are roughly limited by its [window](Windows) (asserted);
+//! - a resent chunk contains the same rows (asserted);
+//! - a snapshot is aborted when its receiver makes no progress, or after a fixed time, because its view retains disk
+//!   space. Raft then starts a new one (check V).
 
 use std::collections::BTreeMap;
 
@@ -33,42 +33,44 @@ use crate::{
     wire::{RaftMessage, SnapshotAck, SnapshotChunk, SnapshotId, SnapshotState},
 };
 
-/// A chunk with a damaged value is read again after so many ticks.
+/// The delay, in ticks, before a chunk that hit a corrupt value is read again.
 const REPAIR_TICKS: u64 = 3;
 
-/// A window holds so many chunks.
+/// Chunks are sized so that this many fit into the flow control window of the receiving store.
 const CHUNKS_PER_WINDOW: u64 = 4;
-/// Bytes that any link is taken to carry in an election time-out.
+/// The bytes that even the slowest link is assumed to carry within one election timeout.
 pub(super) const NARROWEST_WINDOW: u64 = 128 << 10;
 
-/// An outgoing snapshot.
+/// The state of one outgoing snapshot.
 struct Job {
     id: SnapshotId,
     head: RaftMessage,
-    /// It is idle since the receiver made progress, or since chunks were sent again.
+    /// The view that the rows are read from. Its idle time counts from the receiver's last progress, or from the last
+    /// resend.
     view: PinnedView,
     end: Vec<u8>,
-    /// By number: the first key of each chunk, from the first unacknowledged one to the next.
+    /// The first key of each chunk by chunk number, from the first unacknowledged chunk to the next one to send.
     starts: BTreeMap<u32, Vec<u8>>,
-    /// By number: the limit by which such a chunk was read, and its bytes.
+    /// The size limit and the actual size in bytes of each unacknowledged chunk, by chunk number.
     sizes: BTreeMap<u32, (u64, u64)>,
-    /// The window of the receiver's store, as of the last tick.
+    /// The flow control window of the receiving store in bytes, as of the last tick.
     window: u64,
     acknowledged: u32,
     next: u32,
-    /// The number of chunks, once the last one was read.
+    /// The total number of chunks, known once the last one has been read.
     total: Option<u32>,
     is_stalled: bool,
     ahead: Ahead,
 }
 
-/// The next chunk of a snapshot. A reader thread reads it while the earlier ones are on their way.
+/// The read-ahead state of a snapshot's next chunk. A reader thread reads that chunk while earlier ones are in flight.
 enum Ahead {
     Unread,
     Reading,
-    /// It is of no use if the snapshot has gone back or ahead since.
+    /// The chunk has been read. It is discarded if a resend or an acknowledgement has changed the next chunk number
+    /// since.
     Read(Chunk),
-    /// The ticks for which it waits for the repair of a value.
+    /// The read hit a corrupt value. Holds the ticks left to wait for a repair before retrying.
     Damaged(u64),
 }
 
@@ -81,13 +83,14 @@ impl Job {
         self.sizes.range(self.acknowledged..self.next).map(|(_, (_, bytes))| bytes).sum()
     }
 
-    /// The limit on the bytes of the next chunk.
+    /// Returns the size limit for the next chunk, at most `most` bytes. A resent chunk reuses its original limit.
     fn chunk_bytes(&self, most: u64) -> u64 {
         self.sizes.get(&self.next).map_or(most.min(self.window.div_ceil(CHUNKS_PER_WINDOW)), |(limit, _)| *limit)
     }
 
-    /// Whether another chunk may be on its way. Until the first one is acknowledged, and while the receiver is silent,
-    /// there is only one: a receiver refuses a snapshot whose first chunk it lacks.
+    /// Returns whether this snapshot may send another chunk. Only one chunk may be in flight until the first is
+    /// acknowledged, and while the receiver is unresponsive, because a receiver rejects a snapshot whose first chunk it
+    /// lacks.
     fn may_send(&self, most: u32) -> bool {
         let window = if self.is_stalled || self.acknowledged == 0 { 1 } else { most.div_ceil(2) };
         self.has_next() && self.under_way() < window
@@ -101,13 +104,13 @@ impl Job {
         matches!(&self.ahead, Ahead::Read(chunk) if chunk.message.number == self.next)
     }
 
-    /// Whether the next chunk has to be read, and can be.
+    /// Returns whether the next chunk still has to be read, and no read or repair is pending.
     fn must_read(&self) -> bool {
         self.has_next() && !self.is_next_read() && matches!(self.ahead, Ahead::Unread | Ahead::Read(_))
     }
 
-    /// Sends again from the first unacknowledged chunk on. If all were acknowledged, but not the end of the
-    /// installation, the last chunk goes again.
+    /// Rewinds to the first unacknowledged chunk. If all chunks are acknowledged but the installation is not, resends
+    /// the last chunk to poll the receiver.
     fn resend(&mut self) {
         self.is_stalled = true;
         self.view.mark_used();
@@ -119,13 +122,13 @@ impl Job {
         }
     }
 
-    /// Whether all chunks before `number` were sent at some time.
+    /// Returns whether all chunks before `number` have been sent at least once.
     fn has_sent(&self, number: u32) -> bool {
         self.starts.contains_key(&number) || self.total == Some(number)
     }
 
-    /// The receiver has all chunks before `number`. The last one stays, since it may have to be sent again. Gives
-    /// the bytes that are new.
+    /// Records that the receiver has all chunks before `number`, and returns the newly acknowledged bytes. The position
+    /// of the last chunk is kept, since it may have to be resent.
     fn acknowledge(&mut self, number: u32) -> u64 {
         assert!(number > self.acknowledged, "the acknowledged chunks of a snapshot only grow");
         let last = self.total.map_or(number, |total| total - 1);
@@ -134,12 +137,12 @@ impl Job {
         self.sizes.retain(|start, _| *start >= number.min(last));
         (self.acknowledged, self.is_stalled) = (number, false);
         self.view.mark_used();
-        // Chunks that were sent before a repetition may have arrived after all.
+        // Skip ahead if chunks sent before a rewind have arrived after all.
         self.next = self.next.max(number);
         bytes
     }
 
-    /// The read of the next chunk.
+    /// Marks the next chunk as being read, and returns the job that reads it.
     fn begin_read(&mut self, bytes_max: u64) -> ChunkJob {
         self.ahead = Ahead::Reading;
         ChunkJob {
@@ -152,7 +155,7 @@ impl Job {
         }
     }
 
-    /// Takes the next chunk, which was read, and counts it as sent.
+    /// Returns the next chunk, which must already be read, and records it as in flight.
     fn take_next(&mut self) -> Box<SnapshotChunk> {
         let Ahead::Read(Chunk { message, bytes_max, rest }) = std::mem::replace(&mut self.ahead, Ahead::Unread) else {
             unreachable!("the caller has looked")
@@ -168,15 +171,15 @@ impl Job {
     }
 }
 
-/// The news in an acknowledgement, which raft has to hear.
+/// The effect of a chunk acknowledgement, which the store must report to raft.
 pub enum Progress {
-    /// The receiver has more chunks.
+    /// The receiver has acknowledged more chunks.
     Moved,
-    /// The receiver has the snapshot, or refuses it.
+    /// The transfer is finished: the receiver has the snapshot, or has rejected it.
     Ended { has_arrived: bool },
 }
 
-/// The outgoing snapshots.
+/// The outgoing raft snapshots of a store.
 #[derive(Default)]
 pub struct Sending {
     jobs: BTreeMap<(ShardId, ReplicaId), Job>,
@@ -184,7 +187,7 @@ pub struct Sending {
 }
 
 impl Sending {
-    /// A chunk was read. Gives its shard and the reason if a row is damaged.
+    /// Stores a chunk that has been read. If a row was corrupt, returns the shard to quarantine and the reason.
     pub fn take_chunk(&mut self, read: ChunkRead) -> Result<Option<(ShardId, String)>, EngineError> {
         let Some(job) = self.jobs.values_mut().find(|job| job.id == read.id) else { return Ok(None) };
         job.ahead = Ahead::Damaged(REPAIR_TICKS);
@@ -197,12 +200,12 @@ impl Sending {
         Ok(None)
     }
 
-    /// The number of outgoing snapshots.
+    /// Returns the number of outgoing snapshots.
     pub fn len(&self) -> usize {
         self.jobs.len()
     }
 
-    /// The replicas that get one.
+    /// Returns the replicas to which a snapshot is being sent.
     pub fn receivers(&self) -> Vec<(ShardId, ReplicaId)> {
         self.jobs.keys().copied().collect()
     }
@@ -219,8 +222,8 @@ impl Sending {
         job.may_send(most) && self.bytes_to(job.head.to.store) < job.window
     }
 
-    /// A leader announced a snapshot as of `view`. It replaces an earlier one to the same replica.
-    /// Gives the receiver as an error if too many snapshots are under way.
+    /// Starts sending the snapshot that a leader requested, as of `view`, replacing any earlier snapshot for the same
+    /// replica. If too many snapshots are in progress, returns the receiver as the error.
     pub fn begin(&mut self, placeholder: Outgoing, view: &View, cx: &mut Context) -> Result<(), (ShardId, ReplicaId)> {
         let head = placeholder.message;
         let to = (head.shard, head.to.replica);
@@ -249,7 +252,8 @@ impl Sending {
         Ok(())
     }
 
-    /// Reads and sends chunks: about the bytes of one in a turn. Gives the shards with a damaged row.
+    /// Reads and sends chunks, about one chunk's worth of bytes per turn. Returns the shards that hit a corrupt row,
+    /// with the reasons.
     pub fn work(
         &mut self,
         config: &StoreConfig,
@@ -259,7 +263,8 @@ impl Sending {
         let (most, chunk_bytes) = (config.snapshot_chunks_max, config.snapshot_chunk_bytes);
         let mut left = self.window_left(most);
         let (mut bytes, mut broken) = (0, Vec::new());
-        // A snapshot without a place in the window is given up, and the youngest loses least by that.
+        // Serve the oldest snapshots first. One that gets no share of the window is eventually aborted, and the newest
+        // loses the least work by that.
         let mut oldest_first: Vec<_> = self.jobs.iter().map(|(to, job)| (job.id, *to)).collect();
         oldest_first.sort_unstable();
         for (_, to) in oldest_first {
@@ -291,7 +296,7 @@ impl Sending {
         Ok(broken)
     }
 
-    /// The receiver answered a chunk. `None` for an answer that is stale or repeated.
+    /// Handles the receiver's acknowledgement of a chunk. Returns `None` if it is stale or a duplicate.
     pub fn acknowledge(&mut self, ack: &SnapshotAck, windows: &mut Windows) -> Option<Progress> {
         let job = self.jobs.get_mut(&(ack.shard, ack.replica.replica)).filter(|job| job.id == ack.id)?;
         match ack.state {
@@ -309,8 +314,8 @@ impl Sending {
         self.jobs.remove(&(shard, replica));
     }
 
-    /// Ends snapshots that raft does not wait for any more, and sends chunks again whose acknowledgement is overdue.
-    /// Gives the snapshots whose view has expired.
+    /// Drops the snapshots that raft no longer waits for, and resends chunks whose acknowledgement is overdue. Returns
+    /// the snapshots whose view has expired, which the caller must abort.
     pub fn tick(
         &mut self,
         replicas: &mut Replicas,
@@ -333,7 +338,8 @@ impl Sending {
                 job.ahead = if ticks > 1 { Ahead::Damaged(ticks - 1) } else { Ahead::Unread };
             }
             job.window = windows.of(job.head.to.store);
-            // A link carries its window in a time-out, and appends may wait in it as well.
+            // Estimate the transfer time in ticks. A link carries one window per election timeout; double that, because
+            // appends may be queued on the link too.
             let travels = 2 * time_out * queued / job.window.max(NARROWEST_WINDOW);
             if job.view.idle_ticks() >= time_out + travels {
                 job.resend();
