@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::{FutureExt, future::BoxFuture};
 use madsim::time::sleep;
 use matrixkv_base::{
-    types::{ClusterVersion, Instant, KeyRange},
+    types::{Instant, KeyRange},
     wire::{Edit, Program, Ran, ScanDetail},
 };
 use matrixkv_etcd::{Cause, Error, Host, Pending, Permit, Pool, Queue, Recency, Recent, RowPage, Scan, Space, Storage};
@@ -94,12 +94,8 @@ impl Host for Node {
 
     fn count_watches(&self, _: i64, _: u64) {}
 
-    fn demand_version(&self) -> Result<(), Error> {
+    fn demand_registered(&self) -> Result<(), Error> {
         Ok(())
-    }
-
-    fn knows(&self, version: ClusterVersion) -> bool {
-        version <= self.world.setup.version
     }
 
     fn restored(&self) -> u64 {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::{join, join_all, join4};
 use madsim::time::{sleep, timeout};
-use matrixkv_base::types::{ClusterVersion, Rng};
+use matrixkv_base::types::Rng;
 use matrixkv_etcd::{proto::RangeRequest, rows};
 
 use crate::{
@@ -38,7 +38,6 @@ pub fn search(seed: u64) -> Result<(), String> {
     let setup = Setup {
         seed,
         round_trip: rng.duration(millis(2), millis(60)),
-        version: if rng.chance(0.8) { ClusterVersion::BUILD } else { ClusterVersion::ETCD_MOVES },
         config: if rng.chance(0.5) { "" } else { "etcd.lease-checkpoints = false" },
         thresholds: SMALL.into_iter().filter(|_| rng.chance(0.3)).collect(),
     };

@@ -14,7 +14,7 @@ use madsim::{
 };
 use matrixkv_base::{
     config::Config,
-    types::{self, ClusterVersion, Rng},
+    types::{self, Rng},
 };
 use matrixkv_etcd::{Cause, Error, Layer};
 
@@ -27,8 +27,6 @@ pub struct Setup {
     pub seed: u64,
     /// Between nodes. A read, a transaction in one shard and a call each take one.
     pub round_trip: Duration,
-    /// The version of the cluster.
-    pub version: ClusterVersion,
     /// The text of the nodes' configuration.
     pub config: &'static str,
     /// Thresholds with other values than the usual ones.
@@ -38,7 +36,7 @@ pub struct Setup {
 impl Default for Setup {
     fn default() -> Setup {
         let round_trip = Duration::from_millis(20);
-        Setup { seed: 1, round_trip, version: ClusterVersion::BUILD, config: "", thresholds: Vec::new() }
+        Setup { seed: 1, round_trip, config: "", thresholds: Vec::new() }
     }
 }
 

@@ -11,10 +11,7 @@ use std::{pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::select;
-use matrixkv_base::{
-    probe::probe,
-    types::{ClusterVersion, KeyRange},
-};
+use matrixkv_base::{probe::probe, types::KeyRange};
 use prost::Message;
 use tokio::sync::oneshot;
 
@@ -221,7 +218,6 @@ impl Session {
     /// Gives a revision at which the candidate leads. A waiter watches only its predecessor, so a release wakes one of them.
     async fn wait_for_turn(&self, waiter: &mut Candidate) -> Result<i64, Status> {
         let own = waiter.own.clone();
-        let has_claims = self.mirror().host().knows(ClusterVersion::ETCD_CLAIMS);
         let listener = self.mirror().subscriptions().listen();
         let of_own = listener.subscribe(KeyRange::of_key(&own.key), 0);
         let mut of_predecessor = None::<Subscription>;
@@ -237,8 +233,8 @@ impl Session {
                 let is_taken_over = read.found_by(1).is_some_and(|kv| kv.mod_revision != waiter.written);
                 return if is_taken_over { self.claim(waiter).await } else { Ok(read.revision()) };
             };
-            // An earlier call may still wait too. A node of an older build would answer it without a claim.
-            waiter.is_first_to_lead |= has_claims;
+            // An earlier call may still wait too.
+            waiter.is_first_to_lead = true;
             if of_predecessor.as_ref().is_some_and(|watched| watched.range == predecessor) {
                 probe!(Etcd, "a candidate for an etcd lock waits");
                 listener.woken().await;

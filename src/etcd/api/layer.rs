@@ -78,7 +78,7 @@ impl Layer {
             budget.take(message.len())?;
             let Call { keyspace, timeout, command } = decode(message)?;
             match command.filter(|_| !keyspace.contains('\0')) {
-                None => Err(Error::unavailable("the node of the sequencer runs an older build")),
+                None => Err(Error::unavailable("the node of the sequencer does not know this call")),
                 Some(Command::Url(_)) => Ok(Reply { text: self.members.url.clone(), ..Reply::default() }),
                 Some(Command::Watchers(_)) => Ok(Reply { watchers: self.own_watchers(), ..Reply::default() }),
                 Some(Command::Repair(_)) => {

@@ -42,8 +42,7 @@ pub(crate) async fn of_cluster(
     Ok(match method {
         Method::Members => {
             decode::<MemberListRequest>(request)?;
-            // A node of an older build drops the connection on which it is asked.
-            host.demand_version()?;
+            host.demand_registered()?;
             frame(&MemberListResponse { header, members: layer.members.list(host).await? })
         }
         // Nothing is left to do, since the space of removed rows returns by itself.
@@ -94,7 +93,7 @@ pub(crate) async fn status(
 ) -> Result<Bytes, Status> {
     let host = &*layer.shared.host;
     decode::<Empty>(request)?;
-    host.demand_version()?;
+    host.demand_registered()?;
     let revision = layer.known_revision(caller.keyspace());
     let (errors, patience) = (vec![Status::NO_LEADER.message.into()], host.patience(STATUS_TIMEOUT));
     let outcome =

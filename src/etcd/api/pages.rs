@@ -45,7 +45,7 @@ pub(crate) async fn page(layer: &Layer, uri: &Uri) -> Result<(StatusCode, Value)
 /// Fails unless the node is ready, and the rows of the layer have a majority.
 pub(crate) async fn serves(shared: &Shared) -> Result<(), Status> {
     shared.host.readiness().await?;
-    shared.host.demand_version()?;
+    shared.host.demand_registered()?;
     shared.storage.get(rows::default_owner()).await?;
     Ok(())
 }

@@ -3,7 +3,6 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use futures_util::future::{join, join_all};
-use matrixkv_base::types::ClusterVersion;
 use prost::Message;
 
 use super::{layer::Layer, meter::Sizes};
@@ -34,10 +33,7 @@ pub struct Report {
 impl Layer {
     /// All keyspaces whose head can be read, with the watchers of the nodes that answer.
     pub async fn report(&self) -> Result<Vec<Report>, Error> {
-        let (host, mut reports) = (&self.shared.host, Vec::new());
-        if !host.knows(ClusterVersion::ETCD) {
-            return Ok(reports);
-        }
+        let mut reports = Vec::new();
         let names = self.shared.names().await?;
         if names.is_empty() {
             return Ok(reports);
@@ -75,7 +71,7 @@ impl Layer {
 
     async fn all_watchers(&self) -> BTreeMap<String, u64> {
         let (host, mut all) = (&self.shared.host, self.own_watchers());
-        let mut others = if host.knows(ClusterVersion::ETCD_FIGURES) { host.nodes() } else { Vec::new() };
+        let mut others = host.nodes();
         others.retain(|node| node.id != host.identity().1);
         let call = Call { command: Some(Command::Watchers(Empty {})), ..Call::default() }.encode_to_vec();
         let calls = others.iter().map(|node| host.call(node.id, call.clone().into(), host.patience(WATCHERS_TIMEOUT)));

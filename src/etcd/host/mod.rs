@@ -8,7 +8,7 @@ use std::{pin::pin, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, Either, select};
-use matrixkv_base::types::{ClusterVersion, Instant};
+use matrixkv_base::types::Instant;
 
 use crate::format::Error;
 
@@ -54,10 +54,8 @@ pub trait Host: Send + Sync + 'static {
     /// Reports to the metrics that watchers have come or gone, and that events were sent.
     fn count_watches(&self, watchers: i64, events: u64);
 
-    /// Fails unless the cluster has the version in which all nodes know the layer.
-    fn demand_version(&self) -> Result<(), Error>;
-    /// Whether all nodes know what this version has added.
-    fn knows(&self, version: ClusterVersion) -> bool;
+    /// Fails until this node has registered with Prophet.
+    fn demand_registered(&self) -> Result<(), Error>;
     /// A number that is higher after each restore of the cluster from snapshots, or zero. It is final once this node has
     /// read a row.
     fn restored(&self) -> u64;

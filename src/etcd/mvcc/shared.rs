@@ -144,7 +144,7 @@ impl Shared {
 
     /// Whether a client of etcd or a tool has reserved the range. It fails before the cluster knows the layer.
     pub async fn is_in_use(&self) -> Result<bool, Error> {
-        self.host.demand_version()?;
+        self.host.demand_registered()?;
         self.host.is_reserved().await
     }
 

@@ -17,7 +17,6 @@ use futures_util::future::join_all;
 use matrixkv_base::{
     probe::probe,
     threshold::{Threshold, threshold},
-    types::ClusterVersion,
     wire::{Edit, Test},
 };
 
@@ -29,8 +28,6 @@ use crate::{
 
 /// Rows of one transaction, which may have 1,024 keys.
 pub(super) const KEYS: Threshold<usize> = threshold!("etcd-apply-keys", 1000);
-/// Without lanes, shards that get a transaction of their own from that many rows. Those run one after the other.
-const SHARDS_MAX: usize = 20;
 /// The memory of a row in [`Pass`] beside its key and its value.
 const ROW_OVERHEAD: usize = 128;
 
@@ -58,18 +55,12 @@ impl Pass {
     }
 }
 
-#[derive(Clone, Copy)]
-struct Token {
-    value: u64,
-    has_lanes: bool,
-}
-
 pub(super) struct Fence<'a> {
     mirror: &'a Mirror,
     /// Of the sequencer.
     name: u64,
     /// `None` if a transaction with the last one may still happen.
-    token: Option<Token>,
+    token: Option<u64>,
 }
 
 impl<'a> Fence<'a> {
@@ -83,10 +74,9 @@ impl<'a> Fence<'a> {
             return Ok(());
         }
         let token = self.token().await?;
-        let rows = &self.mirror.rows;
-        let fences = if token.has_lanes { rows.lanes().collect() } else { vec![rows.step()] };
-        let shards = self.by_shard(writes, token.has_lanes);
-        probe!(Etcd, token.has_lanes && shards.len() > 1, "an etcd applier writes several shards at once");
+        let fences = self.mirror.rows.lanes();
+        let shards = self.by_shard(writes);
+        probe!(Etcd, shards.len() > 1, "an etcd applier writes several shards at once");
         let shards = Mutex::new(shards);
         let next_shard = || shards.lock().expect("no holder panics").pop();
         let this = &*self;
@@ -99,53 +89,33 @@ impl<'a> Fence<'a> {
             Ok(())
         };
         // All lanes end first, so that each transaction which may still happen is known.
-        let failures = Vec::from_iter(
-            join_all(fences.into_iter().map(lane)).await.into_iter().filter_map(Result::<(), Error>::err),
-        );
+        let failures =
+            Vec::from_iter(join_all(fences.map(lane)).await.into_iter().filter_map(Result::<(), Error>::err));
         if failures.iter().any(|why| why.may_have_happened() || why.is(Cause::Deposed)) {
             self.token = None;
         }
         failures.into_iter().next().map_or(Ok(()), Err)
     }
 
-    async fn token(&mut self) -> Result<Token, Error> {
-        let has_lanes = self.mirror.host().knows(ClusterVersion::ETCD_LANES);
-        if let Some(token) = self.token.filter(|token| token.has_lanes == has_lanes) {
+    async fn token(&mut self) -> Result<u64, Error> {
+        if let Some(token) = self.token {
             return Ok(token);
         }
-        self.token = None;
-        let token = Token { value: self.mirror.host().random(), has_lanes };
-        let put = Edit::Put(number_value(token.value));
-        // A predecessor may have heard of the lanes before this node has.
-        let of_lane = if has_lanes { put.clone() } else { Edit::Remove };
+        let token = self.mirror.host().random();
         let rows = &self.mirror.rows;
-        let writes = rows.lanes().map(|lane| (lane, of_lane.clone())).chain([(rows.step(), put)]);
+        let writes = rows.lanes().chain([rows.step()]).map(|fence| (fence, Edit::Put(number_value(token))));
         // If this write comes late, its token was never used. The present one then fails, and is replaced.
         let ran = self.mirror.storage().transact(self.mirror.fenced(self.name, writes), Space::Reserve).await?;
         if ran.is_then { Ok(*self.token.insert(token)) } else { Err(Cause::Deposed.into()) }
     }
 
-    /// The transactions of each shard. Without lanes, the shards with few rows share theirs.
-    fn by_shard(&self, writes: Pass, has_lanes: bool) -> Vec<Vec<Vec<(Bytes, Edit)>>> {
-        let rows_min = if has_lanes { 1 } else { KEYS.get() / SHARDS_MAX };
+    /// The transactions of each shard.
+    fn by_shard(&self, writes: Pass) -> Vec<Vec<Vec<(Bytes, Edit)>>> {
         let (rows, old_bytes): (Vec<_>, Vec<_>) =
             writes.rows.into_iter().map(|(key, (edit, old))| ((key, edit), old)).unzip();
         let places = self.mirror.storage().by_shard(&rows);
         let mut rows = rows.into_iter().zip(old_bytes);
-        let mut shards = Vec::new();
-        let mut scattered = Vec::new();
-        for places in places {
-            let of_shard = rows.by_ref().take(places.len());
-            if places.len() >= rows_min {
-                shards.push(self.transactions(of_shard));
-            } else {
-                scattered.extend(of_shard);
-            }
-        }
-        if !scattered.is_empty() {
-            shards.push(self.transactions(scattered));
-        }
-        shards
+        places.into_iter().map(|places| self.transactions(rows.by_ref().take(places.len()))).collect()
     }
 
     fn transactions(&self, rows: impl IntoIterator<Item = ((Bytes, Edit), usize)>) -> Vec<Vec<(Bytes, Edit)>> {
@@ -162,14 +132,10 @@ impl<'a> Fence<'a> {
         all
     }
 
-    async fn transact(&self, rows: Vec<(Bytes, Edit)>, fence: &Bytes, token: Token, space: Space) -> Result<(), Error> {
+    async fn transact(&self, rows: Vec<(Bytes, Edit)>, fence: &Bytes, token: u64, space: Space) -> Result<(), Error> {
         let mut program = self.mirror.fenced(self.name, rows);
-        // All lanes would wait for the lock of the applier row. Without lanes a successor may be of an older build, which
-        // replaces the name.
-        if token.has_lanes {
-            program.conditions.clear();
-        }
-        program.conditions.push((fence.clone(), Test::Value(number_value(token.value))));
+        // The token replaces the condition on the applier row, for whose lock all lanes would wait.
+        program.conditions = vec![(fence.clone(), Test::Value(number_value(token)))];
         probe!(Etcd, "an etcd applier sends a transaction");
         let ran = self.mirror.storage().transact(program, space).await?;
         if ran.is_then { Ok(()) } else { Err(Cause::Deposed.into()) }

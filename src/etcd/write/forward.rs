@@ -11,7 +11,6 @@ use futures_util::future::{Either, select};
 use matrixkv_base::{
     buggify::{AnyEnv, buggify},
     probe::probe,
-    types::ClusterVersion,
 };
 use prost::Message;
 use tokio::sync::oneshot;
@@ -55,12 +54,11 @@ fn is_short_or_harmless(branch: &[RequestOp]) -> bool {
 }
 
 /// The encoded write, if `command` may share a call.
-fn shareable(mirror: &Mirror, command: &Command) -> Option<Bytes> {
+fn shareable(command: &Command) -> Option<Bytes> {
     let (Command::Put(txn) | Command::Txn(txn)) = command else { return None };
     let may_share = is_short_or_harmless(&txn.success)
         && is_short_or_harmless(&txn.failure)
-        && txn.encoded_len() <= WRITE_BYTES_MAX
-        && mirror.host().knows(ClusterVersion::ETCD_BATCHES);
+        && txn.encoded_len() <= WRITE_BYTES_MAX;
     may_share.then(|| Write { txn: txn.clone(), is_put: matches!(command, Command::Put(_)) }.encode_to_vec().into())
 }
 
@@ -73,7 +71,7 @@ pub(crate) async fn send(
 ) -> Result<Reply, Error> {
     let mirror = &writer.mirror;
     // A late try has little time left, and would cut the wait of the others short.
-    let Some(write) = shareable(mirror, command).filter(|_| timeout > mirror.limits().deadline * 9 / 10) else {
+    let Some(write) = shareable(command).filter(|_| timeout > mirror.limits().deadline * 9 / 10) else {
         return Box::pin(call(mirror, node, command.clone(), timeout)).await;
     };
     let (reply, replied) = oneshot::channel();

@@ -12,7 +12,7 @@ use std::{collections::BTreeMap, time::Duration};
 use matrixkv_base::{
     buggify::{AnyEnv, buggify},
     probe::probe,
-    types::{ClusterVersion, Instant},
+    types::Instant,
 };
 
 use super::writer::Writer;
@@ -50,9 +50,6 @@ pub(super) async fn depose(writer: &Writer, head: &Head, began: Instant) -> Resu
     // A node with a hung disk still takes itself for the leader, and would take the sequencer back again and again.
     if !host.has_led_since(&mirror.rows.head(), began) {
         return Err(Cause::NoLeader.into());
-    }
-    if !host.knows(ClusterVersion::ETCD_MOVES) {
-        return Ok(BTreeMap::new());
     }
     buggify!(AnyEnv, Etcd, "etcd-resignation-lost", return Ok(BTreeMap::new()));
     match mirror.call(head.node, Command::Resign(head.sequencer), host.patience(ANSWER_WITHIN)).await {

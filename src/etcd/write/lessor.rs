@@ -9,7 +9,6 @@ use std::{collections::BTreeMap, convert::Infallible, time::Duration};
 use matrixkv_base::{
     planted,
     probe::probe,
-    types::ClusterVersion,
     wire::{Edit, Program, Step, Test, Ttl},
 };
 use prost::Message;
@@ -34,7 +33,7 @@ const PULSE: Duration = Duration::from_millis(300);
 
 /// The name and the time of the clock with which a new sequencer goes on after `head`; zeros if it keeps no checkpoints.
 pub(super) fn clock_after(mirror: &Mirror, head: &Head) -> (u64, u64) {
-    if !mirror.limits().has_checkpoints || !mirror.host().knows(ClusterVersion::ETCD_CHECKPOINTS) {
+    if !mirror.limits().has_checkpoints {
         return (0, 0);
     }
     if head.lease_clock == 0 { (mirror.host().random(), 0) } else { (head.lease_clock, head.lease_time) }

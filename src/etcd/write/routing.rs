@@ -5,7 +5,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use matrixkv_base::{probe::probe, types::ClusterVersion};
+use matrixkv_base::probe::probe;
 
 use super::{forward, handover, lessor, sequencer, writer::Writer};
 use crate::{
@@ -47,8 +47,7 @@ impl Search {
         let host = writer.host();
         let leader = |failures| host.leader_of(&writer.mirror.rows.head(), failures);
         let Some(node) = self.known_node(&writer.mirror) else { return leader(self.failures) };
-        // In an older cluster each move would renew all leases, so that none might ever expire.
-        if self.skips_leader || !host.knows(ClusterVersion::ETCD_MOVES) {
+        if self.skips_leader {
             return Some(node);
         }
         leader(0).or(Some(node))

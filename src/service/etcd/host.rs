@@ -12,7 +12,7 @@ use crate::{
     front::Front,
     router::{CallError, Router},
     status::Check,
-    types::{ClusterVersion, Instant, KeyRange, StoreId},
+    types::{Instant, KeyRange, StoreId},
     wire::{EtcdMessage, EtcdPort, Forwarded, Response, StoreInfo},
 };
 
@@ -87,12 +87,8 @@ impl<E: Env> Host for NodeHost<E> {
         self.front.count_watches(watchers, events);
     }
 
-    fn demand_version(&self) -> Result<(), Error> {
+    fn demand_registered(&self) -> Result<(), Error> {
         self.router.demand_registered().map(drop).map_err(layer_error)
-    }
-
-    fn knows(&self, version: ClusterVersion) -> bool {
-        self.router.knows(version)
     }
 
     fn restored(&self) -> u64 {

@@ -1,10 +1,7 @@
 //! Commits, the applier, and a full disk.
 
 use bytes::Bytes;
-use matrixkv_base::{
-    types::ClusterVersion,
-    wire::{Edit, Program, Step, Ttl},
-};
+use matrixkv_base::wire::{Edit, Program, Step, Ttl};
 use matrixkv_etcd::fence_appliers;
 
 use crate::support::*;
@@ -62,9 +59,8 @@ fn a_late_part_of_a_failed_attempt_spares_the_committed_one() {
 
 #[test]
 fn a_late_write_of_an_applier_changes_no_row() {
-    let versions = [ClusterVersion::ETCD_MOVES, ClusterVersion::BUILD];
-    for (version, has_successor) in versions.into_iter().flat_map(|version| [(version, false), (version, true)]) {
-        run_with(Setup { version, ..Setup::default() }, async |cluster| {
+    for has_successor in [false, true] {
+        run_with(Setup::default(), async |cluster| {
             cluster.once(Fate::Postpone(secs(9)), is_applying);
             cluster.client(0).put("a", "old", 0).await.unwrap();
             sleep(millis(150)).await;
