@@ -281,16 +281,6 @@ pub enum CtlCommand {
         #[arg(long, requires = "ready")]
         strict: bool,
     },
-    /// [`KeyCommand::Load`] without a format, for programs that call [`super::ctl`].
-    #[command(skip)]
-    Load {
-        /// The file.
-        file: PathBuf,
-        /// Requests at once.
-        in_flight: u64,
-        /// Seconds after which a key is given up.
-        give_up: u64,
-    },
     /// Write a consistent backup of all keys, TTLs, users and settings into the folder DIR. If DIR has an interrupted
     /// backup of this cluster, resume it, or start over if its snapshot has expired
     Backup(BackupArgs),

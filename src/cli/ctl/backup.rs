@@ -199,8 +199,7 @@ pub(super) async fn backup<E: Env>(env: &E, nodes: &[String], mut args: BackupAr
 /// Tells the cluster of a complete backup, for its metric and its console. A failure takes nothing from the backup.
 pub(super) async fn note_completion<E: Env>(env: &E, nodes: &[String]) {
     let why = match ask(env, nodes, "POST", "/backups", json(BackupCommand::Done {}).as_bytes()).await {
-        // An older cluster keeps no such time.
-        Ok(Answer { status: 200 | 404, .. }) => return,
+        Ok(Answer { status: 200, .. }) => return,
         Ok(Answer { status, body, .. }) => reason(status, &body),
         Err(error) => error.to_string(),
     };

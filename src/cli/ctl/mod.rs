@@ -51,6 +51,8 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 
 pub use self::args::{ConfigCommand, CtlArgs, CtlCommand, Output, ProphetChange, Wait};
+use futures_util::{StreamExt, stream::FuturesUnordered};
+
 use self::{
     backup::At,
     goal::{Asker, Goal, Store},
@@ -88,11 +90,11 @@ use crate::{
         within,
     },
     text::expand_home,
-    types::{ClusterVersion, OldCluster},
+    types::OldCluster,
 };
 
-/// The time for a node to name its cluster version. A node that hangs delays each command by that much.
-const VERSION_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long `ctl` waits for any node to report its cluster version. Only a command whose nodes all hang is delayed by it.
+const VERSION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The end of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -232,10 +234,16 @@ fn token(args: &CtlArgs) -> Result<Option<String>, String> {
 /// Fails if a node says that its cluster is too old for this build. Any other trouble is left to the command, which
 /// meets it too and has its own way to wait or to report.
 async fn check_version<E: Env>(env: &E, nodes: &[String]) -> Result<(), OldCluster> {
-    match within(env, VERSION_TIMEOUT, ask(env, nodes, "GET", "/version", &[])).await {
-        Some(Ok(answer)) => version_in(&answer).map_or(Ok(()), ClusterVersion::demand_supported),
-        Some(Err(_)) | None => Ok(()),
-    }
+    let mut answers: FuturesUnordered<_> = nodes.chunks(1).map(|node| ask(env, node, "GET", "/version", &[])).collect();
+    let first_version = async {
+        while let Some(answer) = answers.next().await {
+            if let Ok(Ok(version)) = answer.as_ref().map(version_in) {
+                return version.demand_supported();
+            }
+        }
+        Ok(())
+    };
+    within(env, VERSION_TIMEOUT, first_version).await.unwrap_or(Ok(()))
 }
 
 /// The address of the node on this machine. In a container the node may listen at the container's name only.
@@ -365,14 +373,6 @@ async fn run<E: Env>(env: &E, nodes: &[String], command: CtlCommand) -> End {
             interrupt::until_signal(env, series::add(env, nodes, &args, keep)).await
         }
         CtlCommand::Backup(args) => interrupt::until_signal(env, backup::backup(env, nodes, args)).await,
-        CtlCommand::Load { file, in_flight, give_up } => {
-            keys::run(
-                env,
-                nodes,
-                KeyCommand::Load(Bulk { file: RowsFile::at(&file), keep_ttls: false, in_flight, give_up }),
-            )
-            .await
-        }
         CtlCommand::Backups { dir } => series::list(env.disk(), &dir),
         CtlCommand::Restore(args) => restore::restore(env, nodes, args).await,
     }

@@ -94,11 +94,6 @@ fn separator(text: &str) -> Result<char, String> {
 type Warnings = BTreeMap<&'static str, usize>;
 
 impl RowsFile {
-    /// The file at `path`, without options.
-    pub(super) fn at(path: &Path) -> RowsFile {
-        RowsFile { file: path.to_owned(), ..RowsFile::default() }
-    }
-
     /// The pairs in the file. Warnings are printed, and an error names the line.
     pub(super) fn read(&self) -> Result<Pairs, String> {
         let input = text::open_limited(&self.file, memory_max()).map_err(|error| self.unreadable(&error))?;

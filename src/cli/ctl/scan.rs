@@ -11,7 +11,6 @@ use bytes::Bytes;
 use clap::Args;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde::{Deserialize, de::IgnoredAny};
-use serde_json::Value;
 
 use super::{End, accepted, decode, operate::refused, rows::is_ambiguous, usage};
 use crate::{
@@ -72,10 +71,9 @@ pub struct Scan {
 pub(super) struct Pages {
     /// The start of the next page, or its end in a reverse scan; `None` behind the last one.
     next: Option<Bytes>,
-    end: String,
+    end: Bytes,
     /// The start of the range, if it is read backwards.
     reverse_to: Option<Bytes>,
-    prefix: String,
     /// The parameter `consistent` of the first page.
     consistent: Option<bool>,
     is_keys_only: bool,
@@ -85,12 +83,11 @@ pub(super) struct Pages {
 }
 
 impl Pages {
-    fn new(next: Option<Bytes>, end: String, prefix: &str) -> Pages {
+    fn new(next: Option<Bytes>, end: Bytes) -> Pages {
         Pages {
             next,
             end,
             reverse_to: None,
-            prefix: prefix.to_owned(),
             consistent: Some(false),
             is_keys_only: false,
             wants_ttls: false,
@@ -102,23 +99,18 @@ impl Pages {
     pub fn of_prefix(prefix: &str, start: &str) -> Pages {
         let start = start.max(prefix);
         let next = start.starts_with(prefix).then(|| Bytes::from(start.to_owned()));
-        Pages::new(next, text_behind(prefix), prefix)
+        Pages::new(next, KeyRange::of_prefix(prefix.as_bytes()).end.into())
     }
 
     /// The keys from `start` on and before `end`; to the last key if that is empty.
     pub fn between(start: &str, end: &str) -> Pages {
-        Pages::new(Some(start.to_owned().into()), end.to_owned(), "")
+        Pages::new(Some(start.to_owned().into()), end.to_owned().into())
     }
 
     /// Reads the same keys backwards. No page is read yet.
     fn reverse(&mut self) {
-        let end = if self.prefix.is_empty() {
-            self.end.clone().into()
-        } else {
-            KeyRange::of_prefix(self.prefix.as_bytes()).end
-        };
         self.reverse_to = self.next.take();
-        self.next = self.reverse_to.is_some().then(|| end.into());
+        self.next = self.reverse_to.is_some().then(|| self.end.clone());
     }
 
     /// Whether all pages are read.
@@ -131,7 +123,7 @@ impl Pages {
         let next = self.next.clone().unwrap_or_default();
         let range = match &self.reverse_to {
             Some(start) => format!("reverse=true&{}&{}", bound("start", start), bound("end", &next)),
-            None => format!("{}&{}", bound("start", &next), bound("end", self.end.as_bytes())),
+            None => format!("{}&{}", bound("start", &next), bound("end", &self.end)),
         };
         let moment = match (&self.cut, self.consistent) {
             (Some(cut), _) => format!("&{}", cut_parameter(cut)),
@@ -146,12 +138,6 @@ impl Pages {
         let path = self.path(parameters);
         self.next = None;
         let answer = client.request("GET", &path, self.wants_ttls.then_some(WANT_TTLS), &[]).await;
-        if self.is_keys_only
-            && answer.as_ref().is_ok_and(|answer| answer.status == 400)
-            && lacks_keys_only(client).await
-        {
-            return Err(refused("this node runs a release without --keys-only and --count-only; ask a newer one"));
-        }
         let is_consistent = self.consistent == Some(true);
         let lacks_cut = answer.as_ref().is_ok_and(|answer| match answer.status {
             503 => is_consistent,
@@ -172,15 +158,8 @@ impl Pages {
     /// The rows of the next page, and the node's answer with those alone. An error is printed.
     pub async fn read<E: Env>(&mut self, client: &Client<E>, limit: u64) -> Result<(Page, Bytes), End> {
         let keys_only = if self.is_keys_only { "&keys-only=true" } else { "" };
-        let mut body = self.ask(client, &format!("limit={limit}{keys_only}")).await?;
-        let mut page = parse_page(&body)?;
-        let within = KeyRange::of_prefix(self.prefix.as_bytes());
-        let rows = page.rows.partition_point(|(key, _)| within.contains(key));
-        if rows < page.rows.len() || page.next.as_ref().is_some_and(|next| !within.contains(next)) {
-            page.rows.truncate(rows);
-            page.next = None;
-            body = last_page(&body, rows).map_err(|why| refused(&why))?;
-        }
+        let body = self.ask(client, &format!("limit={limit}{keys_only}")).await?;
+        let page = parse_page(&body)?;
         self.next.clone_from(&page.next);
         Ok((page, body))
     }
@@ -222,20 +201,12 @@ impl Pages {
 
     /// The number of keys in all further pages. An error is printed.
     async fn count<E: Env>(&mut self, client: &Client<E>) -> Result<u64, End> {
-        // Keys that are no text may lie between the prefix and its `end`. Only the keys themselves tell them apart.
-        let is_end_exact =
-            self.prefix.is_empty() || KeyRange::of_prefix(self.prefix.as_bytes()).end == self.end.as_bytes();
-        self.is_keys_only = true;
         let mut keys = 0;
         while !self.is_done() {
-            if is_end_exact {
-                let body = self.ask(client, "count-only=true").await?;
-                let counted = decode::<Scanned>(&body).map_err(|why| refused(&why))?.count;
-                keys += counted.ok_or_else(|| refused("the answer has no count"))?;
-                self.next = parse_page(&body)?.next;
-            } else {
-                keys += self.read(client, PAGE_ROWS).await?.0.rows.len() as u64;
-            }
+            let body = self.ask(client, "count-only=true").await?;
+            let counted = decode::<Scanned>(&body).map_err(|why| refused(&why))?.count;
+            keys += counted.ok_or_else(|| refused("the answer has no count"))?;
+            self.next = parse_page(&body)?.next;
         }
         Ok(keys)
     }
@@ -248,7 +219,7 @@ impl Pages {
     }
 }
 
-/// The parameter for the start or the end of a range. Older builds know no base64, so text stays text.
+/// The parameter for the start or the end of a range. Only a key that is not UTF-8 needs base64.
 fn bound(name: &str, key: &[u8]) -> String {
     match str::from_utf8(key) {
         Ok(_) => format!("{name}={}", percent_encode(key, NON_ALPHANUMERIC)),
@@ -256,29 +227,8 @@ fn bound(name: &str, key: &[u8]) -> String {
     }
 }
 
-/// Whether the node is older than `keys-only` and `count-only`. Such a node has no code for an unknown parameter, so it
-/// gets a request in which nothing else can be wrong.
-async fn lacks_keys_only<E: Env>(client: &Client<E>) -> bool {
-    client.request("GET", "/scan?limit=1&keys-only=true", None, &[]).await.is_ok_and(|answer| answer.status == 400)
-}
-
 fn parse_page(body: &[u8]) -> Result<Page, End> {
     page(body).ok_or_else(|| refused("the answer is no page of a scan"))
-}
-
-/// The first text behind all that begin with `prefix`; empty if there is none. Older builds take only text for the
-/// end of a scan, so keys of other bytes may lie between the two.
-fn text_behind(prefix: &str) -> String {
-    let mut letters = prefix.trim_end_matches(char::MAX).chars();
-    let next = letters.next_back().and_then(|last| (last..=char::MAX).nth(1));
-    letters.chain(next).collect()
-}
-
-/// The answer in `body` with its first `rows` rows, and without a next page.
-fn last_page(body: &[u8], rows: usize) -> Result<Bytes, String> {
-    let mut page: Scanned<Value> = decode(body)?;
-    page.rows.truncate(rows);
-    Ok(serde_json::json!(Scanned { next: None, next_base64: None, cut: None, ..page }).to_string().into())
 }
 
 pub(super) async fn scan<E: Env>(client: &Client<E>, scan: Scan) -> End {
@@ -451,11 +401,9 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_a_prefix_is_text() {
-        for (prefix, end) in
-            [("", ""), ("a/", "a0"), ("\x7f", "\u{80}"), ("\u{d7ff}", "\u{e000}"), ("a\u{10ffff}", "b")]
-        {
-            assert_eq!(text_behind(prefix), end);
-        }
+    fn a_prefix_whose_end_is_not_utf8_uses_base64() {
+        let path = |prefix| Pages::of_prefix(prefix, "").path("limit=1");
+        assert_eq!(path("a"), "/scan?start=a&end=b&limit=1&consistent=false");
+        assert_eq!(path("\x7f"), "/scan?start=%7F&end-base64=gA%3D%3D&limit=1&consistent=false");
     }
 }

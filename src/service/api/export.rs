@@ -22,13 +22,13 @@ pub struct Page {
     /// The parameters of the next page, which shows the same moment; null at the end of the shard.
     pub next: Option<Next>,
     /// For each row with a TTL its line, counted from 0, and the milliseconds that it has left.
-    pub ttls: Option<Vec<(usize, u64)>>,
+    pub ttls: Vec<(usize, u64)>,
     /// The Unix time in milliseconds from which the TTLs count. It is about a second after the page's moment, so that no
     /// key ends early. It is missing if the shard never had a TTL, and before cluster version 18.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stamp: Option<u64>,
     /// The number of the cluster.
-    pub cluster_id: Option<u64>,
+    pub cluster_id: u64,
     /// Empty.
     pub error: String,
 }

@@ -25,7 +25,7 @@ use crate::{
 
 /// The rows of a page, each with the rest of its TTL in milliseconds.
 fn rows_of(page: &Page) -> impl Iterator<Item = (&str, Option<u64>)> {
-    let mut ttls = page.ttls.iter().flatten().peekable();
+    let mut ttls = page.ttls.iter().peekable();
     planted!(BackUpNoLifetimes, ttls.by_ref().for_each(drop));
     let lines = page.rows.split_terminator('\n').enumerate();
     lines.map(move |(place, line)| (line, ttls.next_if(|(row, _)| *row == place).map(|(_, millis)| *millis)))
@@ -145,9 +145,9 @@ mod tests {
                 rows: rows.iter().map(|(key, entry)| format!("{}\t{}\n", escape(key), escape(&entry.value))).collect(),
                 end: escape(&end),
                 next,
-                ttls: Some(rows.iter().enumerate().filter_map(|(at, (_, entry))| Some((at, entry.millis?))).collect()),
+                ttls: rows.iter().enumerate().filter_map(|(at, (_, entry))| Some((at, entry.millis?))).collect(),
                 stamp: None,
-                cluster_id: None,
+                cluster_id: 7,
                 error: String::new(),
             };
             let (page, broken) = (page_before(None), page_before(Some(Next { from: escape(&end), view: "1".into() })));
@@ -159,7 +159,7 @@ mod tests {
                 lines = changes.of_page(page).unwrap();
             }
             let mut writer = Writer::new(&backup, 7, None, &page.end).unwrap();
-            writer.add(&lines, rows.len(), true).unwrap();
+            writer.add(&lines, rows.len()).unwrap();
             writer.finish(&mut backup, None).unwrap();
         }
     }

@@ -15,14 +15,14 @@ use super::{
     ahead::Ahead,
     changes::Changes,
     keep_alive::keep_alive,
-    parts::{self, Backup, Exported, Link, Writer},
+    parts::{self, Backup, Link, Writer},
     reader::{Meter, Pace, Reader, Trouble, accepted},
     storage::Place,
 };
 use crate::{
     api::{
-        cluster::{Prophet, Shards},
-        export::ExportedMetadata,
+        cluster::Shards,
+        export::{ExportedMetadata, Metadata},
         keys::Cut,
     },
     client::{
@@ -30,14 +30,13 @@ use crate::{
         denials::Denials,
         http::{Answer, RequestError, host_of, reason},
         key_path,
-        sessions::version_in,
         tool::parse,
     },
     env::{Env, Raise, within},
     etcd_layer::rows::RESERVED,
     http::export,
     probe::probe,
-    types::{ClusterId, ClusterVersion, Instant},
+    types::{ClusterId, Instant},
     wire::CutId,
 };
 
@@ -263,11 +262,11 @@ impl<'a, E: Env, P: FnMut(Progress<'_>)> Copier<'a, E, P> {
         finished.map_err(|error| self.words(Trouble::Disk(error)))
     }
 
-    async fn metadata(&mut self) -> Result<Exported, String> {
+    async fn metadata(&mut self) -> Result<Metadata, String> {
         let mut tries = Tries::default();
         loop {
             match self.try_metadata(tries.count < TRIES_FOR_FRESH).await {
-                Ok(exported) => return Ok(exported),
+                Ok(metadata) => return Ok(metadata),
                 Err(trouble) => self.back_off(trouble, &mut tries).await?,
             }
         }
@@ -366,17 +365,16 @@ impl<'a, E: Env, P: FnMut(Progress<'_>)> Copier<'a, E, P> {
         }
         let reader = self.reader();
         let page = self.ahead.beside(reader.page(&from, None)).await?;
-        let cluster = self.check_cluster(page.cluster_id).await?;
+        let cluster = self.check_cluster(page.cluster_id)?;
         if is_other_moment && self.backup.shards() > 0 {
             let note = "the moment of the files so far is over, so the backup begins again in a new cut";
             (self.on_progress)(Progress::Note(note));
             self.backup.discard().map_err(Trouble::Disk)?;
         }
         let writer = Writer::new(&self.backup, cluster, self.source.cut(), &page.end).map_err(Trouble::Disk)?;
-        // The other copies begin after the first page, so that they cannot take the view that this shard needs. They
-        // cannot check the cluster of an older build, whose pages do not name it.
+        // The other copies begin after the first page, so that they cannot take the view that this shard needs.
         // A remote storage needs the name of a file from its start, which only the next file knows.
-        if page.cluster_id.is_some() && !page.end.is_empty() && !self.backup.storage.is_remote(&self.backup.folder) {
+        if !page.end.is_empty() && !self.backup.storage.is_remote(&self.backup.folder) {
             self.learn_boundaries(&page.end).await;
             self.copy_ahead_of(&from);
         }
@@ -408,53 +406,36 @@ impl<'a, E: Env, P: FnMut(Progress<'_>)> Copier<'a, E, P> {
 
     async fn begin_cut(&mut self) -> Result<Source, Trouble> {
         let answer = self.ask("POST", "/cuts").await?;
-        if answer.status == 404 {
-            (self.on_progress)(Progress::Note("the cluster has no cuts until all its nodes run a newer build"));
-            return Ok(Source::Shards);
-        }
         let Cut { cut, .. } = accepted(&answer)?;
         self.cuts += 1;
         Ok(Source::Cut(cut))
     }
 
-    async fn try_metadata(&mut self, must_be_fresh: bool) -> Result<Exported, Trouble> {
+    async fn try_metadata(&mut self, must_be_fresh: bool) -> Result<Metadata, Trouble> {
         let answer = self.ask("GET", "/export/metadata").await?;
-        if answer.status == 404 {
-            let stranger = Client::with_env(self.env.clone(), [self.host()]);
-            let has_users = stranger.request("GET", "/version", None, &[]).await?.status == 401;
-            return Ok(Exported::Nothing { has_users });
-        }
         let ExportedMetadata { metadata, .. } = accepted(&answer)?;
-        self.check_cluster(Some(metadata.cluster_id)).await?;
+        self.check_cluster(metadata.cluster_id)?;
         if must_be_fresh && !metadata.fresh {
             return Err(Trouble::Nodes("Prophet does not answer".into()));
         }
         if self.source.cut().is_none() {
             self.backup.lacks_etcd_rows = self.is_reserved().await?;
         }
-        Ok(Exported::Metadata(metadata))
+        Ok(metadata)
     }
 
     /// Whether the cluster has reserved the range of the etcd layer.
     async fn is_reserved(&mut self) -> Result<bool, Trouble> {
         let answer = self.ask("GET", &key_path(RESERVED)).await?;
         if answer.status == 503 {
-            // A cluster from before that layer has no such range, and may refuse this kind of read for good.
-            let version = version_in(&self.ask("GET", "/version").await?).map_err(Trouble::Nodes)?;
-            if version >= ClusterVersion::ETCD {
-                return Err(Trouble::Nodes(reason(answer.status, &answer.body)));
-            }
+            return Err(Trouble::Nodes(reason(answer.status, &answer.body)));
         }
         // Only a reserved range has a key that an administrator may not read.
         Ok(answer.status == 403)
     }
 
-    /// The cluster of the node that has answered, if it is that of the backup. An older build has not `named` it.
-    async fn check_cluster(&mut self, named: Option<u64>) -> Result<u64, Trouble> {
-        let cluster = match named {
-            Some(cluster) => cluster,
-            None => accepted::<Prophet>(&self.ask("GET", "/prophet").await?)?.cluster_id,
-        };
+    /// Fails unless `cluster`, that of the node which has answered, is the cluster of the backup.
+    fn check_cluster(&mut self, cluster: u64) -> Result<u64, Trouble> {
         if ClusterId(cluster).is_none() {
             return Err(Trouble::Nodes(format!("{} does not know its cluster yet", self.host())));
         }

@@ -73,11 +73,9 @@ pub(super) fn remove_rows(page: &mut Page, places: &[usize]) {
     }
     let lines = page.rows.split_inclusive('\n').enumerate();
     page.rows = lines.filter(|(place, _)| places.binary_search(place).is_err()).map(|(_, line)| line).collect();
-    if let Some(ttls) = &mut page.ttls {
-        ttls.retain(|(place, _)| places.binary_search(place).is_err());
-        for (place, _) in ttls {
-            *place -= places.partition_point(|removed| removed < place);
-        }
+    page.ttls.retain(|(place, _)| places.binary_search(place).is_err());
+    for (place, _) in &mut page.ttls {
+        *place -= places.partition_point(|removed| removed < place);
     }
 }
 
@@ -91,9 +89,9 @@ mod tests {
             rows: String::new(),
             end: escape(end),
             next,
-            ttls: None,
+            ttls: Vec::new(),
             stamp: None,
-            cluster_id: None,
+            cluster_id: 7,
             error: String::new(),
         }
     }
@@ -116,9 +114,9 @@ mod tests {
 
     #[test]
     fn a_ttl_stays_with_its_row() {
-        let ttls = Some(vec![(0, 10), (1, 11), (3, 13)]);
+        let ttls = vec![(0, 10), (1, 11), (3, 13)];
         let mut page = Page { rows: "a\t\nb\t\nc\t\nd\t\n".into(), ttls, ..page(None, b"") };
         remove_rows(&mut page, &[1, 2]);
-        assert_eq!((page.rows.as_str(), page.ttls), ("a\t\nd\t\n", Some(vec![(0, 10), (1, 13)])));
+        assert_eq!((page.rows.as_str(), page.ttls), ("a\t\nd\t\n", vec![(0, 10), (1, 13)]));
     }
 }

@@ -25,7 +25,7 @@ use crate::{
         Message,
         rows::{self, Head, RESERVATION, RESERVED, Rows},
     },
-    types::{ClusterVersion, brief},
+    types::brief,
 };
 
 /// Rows in one transaction, beside the head.
@@ -105,14 +105,9 @@ impl<E: Env> Clone for Keyspaces<'_, E> {
 }
 
 impl<'a, E: Env> Keyspaces<'a, E> {
-    /// Fails if a node may run a build that takes these rows for the keys of clients.
-    pub async fn of(tool: &'a Tool<E>) -> Result<Self, Failure> {
-        let (version, needed) = (tool.cluster_version().await?, ClusterVersion::ETCD);
-        if version < needed {
-            let why = format!("the API of etcd needs {needed}, and the cluster has {}; see `ctl upgrade`", version.0);
-            return Err(Failure::Invalid(why));
-        }
-        Ok(Keyspaces { tool })
+    /// The keyspaces of the cluster that `tool` calls.
+    pub fn of(tool: &'a Tool<E>) -> Self {
+        Keyspaces { tool }
     }
 
     /// All keyspaces that have a row, ascending by name.

@@ -21,7 +21,7 @@ use crate::{
     config::{ClusterSettings, Config},
     env::Env,
     probe::probe,
-    types::{ClusterVersion, is_etcd_head},
+    types::is_etcd_head,
 };
 
 /// Shards that a load creates beforehand. They get longer ranges if the data need more.
@@ -44,11 +44,8 @@ pub(super) struct Layout {
 }
 
 impl Layout {
-    /// `None` if the user may not see the shards, or the cluster has no transactions in client sessions.
+    /// `None` if the user may not see the shards.
     pub async fn read<E: Env>(tool: &Tool<E>) -> Option<Layout> {
-        if tool.cluster_version().await.ok()? < ClusterVersion::SESSIONS {
-            return None;
-        }
         let mut layout = Layout { boundaries: Vec::new(), made: Vec::new() };
         layout.refresh(tool).await.map(|()| layout)
     }

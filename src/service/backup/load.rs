@@ -226,10 +226,7 @@ async fn write<E: Env>(tool: &Tool<E>, key: &[u8], entry: &Entry, present: Prese
     if path.len() > PATH_BYTES_MAX {
         let path = format!("/import?key-bytes={}{}", key.len(), ttl('&'));
         let body = [key, &entry.value].concat();
-        let answer = tool.write(Request { method: "POST", path: &path, body: &body, ..put }).await?;
-        if !matches!(answer.status, 404 | 405) {
-            return Ok(answer);
-        }
+        return tool.write(Request { method: "POST", path: &path, body: &body, ..put }).await;
     }
     tool.write(put).await
 }

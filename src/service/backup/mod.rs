@@ -58,6 +58,5 @@ pub use storage::{NewFile, Place, Storage};
 pub use target_clock::TargetClock;
 pub use undo::{Preview, Selection};
 
-/// Bytes of a path that fits into the smallest `limits.header-bytes-max`. A longer key goes into the body of a `POST`,
-/// unless an older build answers that with 404 or 405.
+/// Bytes of a path that fits into the smallest `limits.header-bytes-max`. A longer key goes into the body of a `POST`.
 const PATH_BYTES_MAX: usize = 6000;

@@ -38,9 +38,9 @@ pub(super) const CLUSTER: &str = "# cluster ";
 const CUT: &str = "# cut ";
 /// [`Metadata`] follows, as JSON.
 pub(super) const METADATA: &str = "# metadata ";
-/// The cluster exported no TTLs.
+/// Only in backups of early releases: the cluster exported no TTLs.
 const UNTIMED: &str = "# without lifetimes";
-/// The cluster has users, but did not export them.
+/// Only in backups of early releases: the cluster had users, but did not export them.
 const PROTECTED: &str = "# protected";
 /// The number of the etcd layer's rows in the range of the file follows. They are the last ones.
 const ETCD_ROWS: &str = "# etcd rows ";
@@ -391,15 +391,6 @@ impl Backup {
     }
 }
 
-/// The answer of a cluster that is asked for its users and settings.
-pub(super) enum Exported {
-    Metadata(Metadata),
-    /// An older build exports none.
-    Nothing {
-        has_users: bool,
-    },
-}
-
 /// Writes a file of the rows of one shard. It gets its name in the end.
 pub(super) struct Writer {
     file: Box<dyn NewFile>,
@@ -413,7 +404,6 @@ pub(super) struct Writer {
     etcd_rows: usize,
     /// Whether this file has passed the row that reserves the range of the etcd layer.
     is_in_etcd_rows: bool,
-    lacks_ttls: bool,
     cluster: u64,
     cut: Option<String>,
     stamp: Option<u64>,
@@ -443,7 +433,6 @@ impl Writer {
             keys: 0,
             etcd_rows: 0,
             is_in_etcd_rows: false,
-            lacks_ttls: false,
             cluster,
             cut: cut.map(String::from),
             stamp: None,
@@ -476,8 +465,7 @@ impl Writer {
     }
 
     /// Adds the lines for a page with so many `keys`.
-    pub fn add(&mut self, lines: &str, keys: usize, has_ttls: bool) -> io::Result<()> {
-        self.lacks_ttls |= !has_ttls;
+    pub fn add(&mut self, lines: &str, keys: usize) -> io::Result<()> {
         self.rows += lines.lines().filter(|line| !line.starts_with('#')).count();
         self.keys += keys;
         self.write(lines)
@@ -493,19 +481,16 @@ impl Writer {
     }
 
     /// Makes the file durable under its name, and adds it to `backup`. The last file gets the users and settings.
-    pub fn finish(mut self, backup: &mut Backup, last: Option<Exported>) -> io::Result<()> {
+    pub fn finish(mut self, backup: &mut Backup, metadata: Option<Metadata>) -> io::Result<()> {
         assert!(self.start == backup.end, "a file does not begin where the backup ends");
         if backup.etcd_rows > 0 {
             // An earlier file has the row that reserves the range of the etcd layer.
             self.etcd_rows = self.keys;
         }
-        backup.lacks_users = matches!(last, Some(Exported::Nothing { has_users: true }));
-        backup.metadata = if let Some(Exported::Metadata(metadata)) = last { Some(metadata) } else { None };
+        backup.metadata = metadata;
         let json = backup.metadata.as_ref().map(serde_json::to_string).transpose()?;
         let comments = [
             backup.since.is_some().then(|| format!("{KEYS}{}\n", self.keys)),
-            self.lacks_ttls.then(|| format!("{UNTIMED}\n")),
-            backup.lacks_users.then(|| format!("{PROTECTED}\n")),
             (self.etcd_rows > 0).then(|| format!("{ETCD_ROWS}{}\n", self.etcd_rows)),
             backup.lacks_etcd_rows.then(|| format!("{WITHOUT_ETCD}\n")),
             json.map(|json| format!("{METADATA}{json}\n")),
@@ -528,7 +513,6 @@ impl Writer {
         backup.rows += self.keys;
         backup.etcd_rows += self.etcd_rows;
         backup.bytes += self.length;
-        backup.lacks_ttls |= self.lacks_ttls;
         backup.cluster = Some(self.cluster);
         backup.starts.push(std::mem::replace(&mut backup.end, self.end));
         Ok(())
@@ -553,10 +537,12 @@ mod tests {
         let _lock = lock(&place).unwrap();
         for (number, end) in ["g\\n", ""].into_iter().enumerate() {
             let mut writer = Writer::new(&backup, 7, Some("1.2"), end).unwrap();
-            writer.add("h\t1\n# ttl 70ms\ni\t# end\n", 2, true).unwrap();
+            writer.add("h\t1\n# ttl 70ms\ni\t# end\n", 2).unwrap();
             assert_eq!(Backup::begun(place.clone()).unwrap().shards(), number, "it is not complete yet");
-            let last = end.is_empty().then_some(Exported::Nothing { has_users: true });
-            writer.finish(&mut backup, last).unwrap();
+            if end.is_empty() {
+                writer.write(&format!("{PROTECTED}\n")).unwrap();
+            }
+            writer.finish(&mut backup, None).unwrap();
         }
         let found = Backup::open_alone(place.clone()).unwrap();
         assert_eq!((found.rows, found.cluster, found.lacks_users, found.gaps().len()), (4, Some(7), true, 1));

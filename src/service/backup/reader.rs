@@ -122,7 +122,7 @@ impl<'a, E: Env> Reader<'a, E> {
         base: Option<&'a Backup>,
     ) -> Result<Writer, Trouble> {
         let page = self.page(&before.end, None).await?;
-        if page.cluster_id != Some(cluster) {
+        if page.cluster_id != cluster {
             return Err(Trouble::Nodes("the node does not name the cluster of the backup any more".into()));
         }
         let writer = Writer::in_slot(slot, &before, cluster, self.cut.as_deref(), &page.end);
@@ -155,7 +155,7 @@ impl<'a, E: Env> Reader<'a, E> {
                 None => all_rows(&page),
             };
             let keys = page.rows.bytes().filter(|byte| *byte == b'\n').count();
-            writer.add(&lines, keys, page.ttls.is_some()).map_err(Trouble::Disk)?;
+            writer.add(&lines, keys).map_err(Trouble::Disk)?;
             writer.count_etcd_rows(&page.rows);
             let Some(Next { from, view }) = page.next else { return Ok(writer) };
             buggify!(E, Backups, "backup-page-refused", return Err(Trouble::Nodes("a simulated refusal".into())));
@@ -208,10 +208,7 @@ impl<'a, E: Env> Reader<'a, E> {
         let path = export::path(from, view, bytes_max) + cut;
         if path.len() > PATH_BYTES_MAX {
             let path = export::path_without_key(view, bytes_max) + cut;
-            let answer = self.client.request("POST", &path, header, &unescape(from).unwrap_or_default()).await?;
-            if !matches!(answer.status, 404 | 405) {
-                return Ok(answer);
-            }
+            return self.client.request("POST", &path, header, &unescape(from).unwrap_or_default()).await;
         }
         self.client.request("GET", &path, header, &[]).await
     }

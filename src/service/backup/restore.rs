@@ -175,7 +175,7 @@ async fn has_keys<E: Env>(tool: &Tool<E>) -> Result<bool, Failure> {
     let is_empty = parse::<Scanned>(&answer).map_err(Failure::Invalid)?.rows.is_empty();
     let first = page(&answer.body).and_then(|page| page.rows.into_iter().next());
     if first.is_some_and(|(key, value)| key == RESERVED && value == RESERVATION) {
-        return Ok(!Keyspaces::of(tool).await?.list().await?.iter().all(Keyspace::is_free));
+        return Ok(!Keyspaces::of(tool).list().await?.iter().all(Keyspace::is_free));
     }
     Ok(!is_empty)
 }

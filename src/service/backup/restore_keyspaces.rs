@@ -110,13 +110,7 @@ impl<'a, E: Env> Restoring<'a, E> {
         if heads.is_empty() && default_owner.is_none() {
             return restoring;
         }
-        let keyspaces = match Keyspaces::of(tool).await {
-            Ok(keyspaces) => keyspaces,
-            Err(failure) => {
-                restoring.outcomes.push(Err(format!("no etcd keyspace is restored: {failure}")));
-                return restoring;
-            }
-        };
+        let keyspaces = Keyspaces::of(tool);
         for (name, head) in heads {
             let closed = match head {
                 Some(head) if head.is_closed => {

@@ -86,9 +86,9 @@ impl From<Exported> for Page {
             rows: lines.collect(),
             end: escape(&end),
             next,
-            ttls: None,
+            ttls: Vec::new(),
             stamp,
-            cluster_id: None,
+            cluster_id: 0,
             error: String::new(),
         }
     }
@@ -139,7 +139,7 @@ pub(super) fn write_page<E: Env>(front: &Front<E>, mut page: Exported, is_of_cut
         json.add(Form::Row, &value)?;
         json.raw(r"\n");
     }
-    let mut rest = Page { ttls: page.ttls.take(), cluster_id: Some(front.cluster().0), ..page.into() };
+    let mut rest = Page { ttls: page.ttls.take().unwrap_or_default(), cluster_id: front.cluster().0, ..page.into() };
     if let Some(next) = rest.next.as_mut().filter(|_| is_of_cut) {
         next.view.clear();
     }
@@ -175,15 +175,9 @@ pub(super) async fn time<E: Env>(Authorized(front): Authorized<E>) -> Result<Res
 /// `POST /backups`.
 pub(super) async fn note_backup<E: Env>(front: Exporter<E>, body: Body) -> Result<Response, ApiError> {
     let command = read_json(&front, body, "the body is not a command").await?;
-    if front.lacks(ClusterVersion::LAST_BACKUP) {
-        return Err(ApiError::needs_version("some nodes run a build without /backups, or hold the upgrade open"));
-    }
     match command {
         BackupCommand::Done {} => front.note_backup().await?,
-        BackupCommand::Point { age_ms } => {
-            demand_points(&front)?;
-            front.note_point(Duration::from_millis(age_ms)).await?;
-        }
+        BackupCommand::Point { age_ms } => front.note_point(Duration::from_millis(age_ms)).await?,
         BackupCommand::Restore { .. } if front.lacks(ClusterVersion::SAFE_DEFAULTS) => {
             return Err(ApiError::needs_version(
                 "some nodes run a build without this command, or hold the upgrade open",
@@ -192,16 +186,6 @@ pub(super) async fn note_backup<E: Env>(front: Exporter<E>, body: Body) -> Resul
         BackupCommand::Restore { generation } => front.skip_versions(generation).await?,
     }
     Ok(done())
-}
-
-/// Refuses a request of a continuous backup, unless all nodes know these.
-pub(super) fn demand_points<E: Env>(front: &Front<E>) -> Result<(), ApiError> {
-    if front.lacks(ClusterVersion::POINTS) {
-        return Err(ApiError::needs_version(
-            "some nodes run a build without continuous backups, or hold the upgrade open",
-        ));
-    }
-    Ok(())
 }
 
 fn asked<E: Env>(uri: &Uri, mut from: Bytes, front: &Front<E>) -> Result<Asked, ApiError> {

@@ -9,7 +9,7 @@ use super::{
     answers::json,
     bodies::read_long_json,
     error::ApiError,
-    export::{BYTES_MAX, demand_points, write_page},
+    export::{BYTES_MAX, write_page},
     parse,
     rows::{escape, unescape},
 };
@@ -22,7 +22,6 @@ use crate::{
 
 async fn read<E: Env, T: DeserializeOwned>(front: &Exporter<E>, body: Body) -> Result<T, ApiError> {
     let request = read_long_json(front, body, "the body is not valid").await?;
-    demand_points(front)?;
     Ok(request)
 }
 

@@ -61,7 +61,7 @@ pub(super) async fn run<E: Env>(env: &E, nodes: &[String], command: EtcdCommand)
         return super::unanswered(&error);
     }
     let running = async {
-        let keyspaces = Keyspaces::of(&tool).await?;
+        let keyspaces = Keyspaces::of(&tool);
         match command {
             EtcdCommand::List => list(&tool, &keyspaces).await,
             EtcdCommand::Import { source, user } => {
