@@ -463,11 +463,6 @@ impl Knobs {
             && !self.old_builds
     }
 
-    /// Whether the nodes serve the Redis protocol. A build without TTLs does not know that section of the configuration.
-    pub fn has_redis(&self) -> bool {
-        self.all_know(ClusterVersion::OLDEST)
-    }
-
     /// Whether the nodes serve etcd's API.
     pub fn has_etcd(&self) -> bool {
         self.etcd_clients > 0

@@ -1,6 +1,8 @@
-//! Only `src/base/stored` knows the magic values of released rows and messages.
+//! Only `src/base/stored` knows the magic values of released rows and messages, and only `migrate` knows old versions.
 
 use std::path::Path;
+
+use matrixkv::types::ClusterVersion;
 
 use super::{ROOT, code, files};
 
@@ -44,4 +46,27 @@ fn magic_values_stay_in_the_frozen_folder() {
         }
     }
     assert!(wrong.is_empty(), "{wrong:#?}: give the type a field, see the recipes in CONTRIBUTING.md");
+}
+
+/// Code that can name no version below `OLDEST` can have no gate for one.
+#[test]
+fn only_migrate_names_an_old_version() {
+    let is_within =
+        |path: &Path, places: &[&str]| places.iter().any(|place| path.starts_with(Path::new(ROOT).join(place)));
+    let mut wrong = Vec::new();
+    for path in files("src", "rs").into_iter().filter(|path| !is_within(path, &["src/core/migrate"])) {
+        let code = code(&path);
+        for rest in code.split("ClusterVersion(").skip(1).filter(|rest| rest.starts_with(|c: char| c.is_ascii_digit()))
+        {
+            let number: u16 = rest.split(')').next().unwrap().parse().unwrap();
+            let is_current = number == ClusterVersion::FIRST.0 || number >= ClusterVersion::OLDEST.0;
+            if !is_current || !is_within(&path, &["src/base/types/version.rs"]) {
+                wrong.push(format!("{}: ClusterVersion({number})", path.display()));
+            }
+        }
+        if code.contains("old_layout") && !is_within(&path, &["src/core/engine"]) {
+            wrong.push(format!("{}: old_layout", path.display()));
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}: old versions and formats belong in src/core/migrate");
 }

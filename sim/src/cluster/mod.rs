@@ -13,7 +13,6 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use matrixkv::{
     client::http::{Answer, Connection},
     env::{Env, within},
-    types::ClusterVersion,
 };
 
 use crate::{
@@ -79,13 +78,8 @@ pub trait Cluster: Clone + Send + Sync + 'static {
         None
     }
 
-    /// Whether a node may join the pages of a plain scan without a check. Programs before release 0.2.0 do.
+    /// Whether a node may join the pages of a plain scan without a check, as release 0.1.7 does.
     fn may_tear_scans(&self) -> bool {
-        !self.knobs().all_know(ClusterVersion::RANGES)
-    }
-
-    /// Whether a node may ignore the id of a write, and apply each copy. Programs from before write ids do.
-    fn may_ignore_write_ids(&self) -> bool {
         false
     }
 

@@ -6,7 +6,8 @@ use std::convert::Infallible;
 use postcard::{DecodeError, DeserializerError, UnexpectedEnd};
 use serde::{Deserialize, Serialize};
 
-/// The format version, written as the first byte of every encoding. Raised by any change to a wire or disk type.
+/// The first byte of every encoding. Never raise it: stored rows begin with it, and it is hashed into stored write ids.
+/// Types grow by new variants and tagged fields instead.
 pub const VERSION: u8 = 11;
 
 /// The reason why this build cannot decode some bytes.

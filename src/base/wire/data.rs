@@ -306,20 +306,6 @@ pub enum Answer {
     Range(RangeAnswer),
 }
 
-impl Answer {
-    /// Converts a page of keys and values into what a scan with the given `detail` would have returned.
-    #[must_use]
-    pub fn reduced_to(self, detail: ScanDetail) -> Answer {
-        match (self, detail) {
-            (Answer::Rows { rows, next }, ScanDetail::Keys) => {
-                Answer::Rows { rows: rows.into_iter().map(|(key, _)| (key, Value::new())).collect(), next }
-            }
-            (Answer::Rows { rows, next }, ScanDetail::Count) => Answer::Counted { keys: rows.len() as u64, next },
-            (answer, _) => answer,
-        }
-    }
-}
-
 impl From<TxnAnswer> for DataReply {
     fn from(answer: TxnAnswer) -> DataReply {
         DataReply::Done(Answer::Txn(answer))

@@ -9,7 +9,7 @@ use crate::{
     env::Env,
     error::{Cause, Error},
     router::{Origin, PageRequest, Scanned, join_pages},
-    types::{ClusterVersion, Incarnation, KeyRange, Order, Role, StoreId},
+    types::{Incarnation, KeyRange, Order, Role, StoreId},
     wire::{CutId, CutPage, CutRow, Exported, HeldView, ScanDetail, TimedValue, encoded_bytes},
 };
 
@@ -40,9 +40,7 @@ impl<E: Env> Front<E> {
     pub async fn end_cut(&self, cut: CutId) -> Result<(), Error> {
         self.caller.demand(Role::Client)?;
         let name = self.caller.name();
-        // The ids of older builds name no owner.
-        let is_foreign = self.router.knows(ClusterVersion::SESSIONS) && !cut.is_of(name);
-        if is_foreign && self.caller.demand(Role::Admin).is_err() {
+        if !cut.is_of(name) && self.caller.demand(Role::Admin).is_err() {
             // No `End` is sent, since a silent store may still have the cut.
             if self.cuts.is_over(cut).await {
                 return Ok(());

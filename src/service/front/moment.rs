@@ -23,7 +23,7 @@ use crate::{
     probe::probe,
     router::{PageJoin, PageRequest, Part, Proof, Scanned, bytes_of},
     threshold::{Threshold, threshold},
-    types::{ClusterVersion, KeyRange, Order},
+    types::{KeyRange, Order},
     wire::{CutId, ScanDetail, Span},
 };
 
@@ -178,12 +178,10 @@ impl<E: Env> Front<E> {
     async fn read_and_check(&self, ranges: &[KeyRange], selection: Selection<'_>) -> Result<Option<Scanned>, Error> {
         let mut rounds = Rounds::default();
         let mut give_up_at = None;
-        // The stores of these versions tell no revision.
-        let cannot_check = self.router.lacks(ClusterVersion::RANGES);
         for round in 0..ROUNDS_MAX.get() {
             let Some((found, parts)) = self.fill(ranges, selection, &mut rounds, round == 0).await? else { break };
             planted!(JoinUnchecked, return Ok(Some(found)));
-            if cannot_check || matches!(&parts[..], [] | [Joined { is_one_moment: true, .. }]) {
+            if matches!(&parts[..], [] | [Joined { is_one_moment: true, .. }]) {
                 return Ok(Some(found));
             }
             let give_up_at = *give_up_at.get_or_insert(self.env.now() + self.router.deadline() / DEADLINE_PART);
@@ -222,7 +220,7 @@ impl<E: Env> Front<E> {
                 Some(part) => part,
                 None => {
                     // The first part may be the only one.
-                    let is_optional = is_first_round && parts.is_empty() || self.router.lacks(ClusterVersion::RANGES);
+                    let is_optional = is_first_round && parts.is_empty();
                     let proof = if is_optional { Proof::IfFree } else { Proof::Needed };
                     self.router.read_part(self.origin(), request.clone(), proof).await?
                 }

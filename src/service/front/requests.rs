@@ -216,11 +216,6 @@ impl<E: Env> Front<E> {
         &self.caller
     }
 
-    /// As the same caller, without the grants that only read. It is denied if it may write no key.
-    pub(crate) fn as_writer(&self) -> Result<Front<E>, Error> {
-        Ok(Front { caller: self.caller.writer()?, ..self.clone() })
-    }
-
     /// As the same caller, who may have been removed meanwhile.
     pub fn again(&self) -> Front<E> {
         self.for_token(self.token.as_ref())
@@ -292,22 +287,19 @@ impl<E: Env> Front<E> {
     pub(super) fn own_id(&self, id: WriteId, key_bytes: usize) -> WriteId {
         // A page of a scan may end at a bucket, whose key then comes back in a request.
         let fits = key_bytes + WriteId::BUCKET_BYTES <= self.limits.key_bytes_max;
-        let mut id = id.spilling(fits && self.router.knows(ClusterVersion::ID_BUCKETS));
+        let mut id = id.spilling(fits);
         if id.has_name() && !self.router.knows(ClusterVersion::SAFE_DEFAULTS) {
             id = id.without_name();
         }
         match &self.caller {
-            Caller::User(user) if id.is_kept_in_row() && self.router.knows(ClusterVersion::USER_WRITE_IDS) => {
-                id.of_user(&user.name)
-            }
+            Caller::User(user) if id.is_kept_in_row() => id.of_user(&user.name),
             _ => id,
         }
     }
 
     /// A page of the shard that has `from`, see [`Op::Export`].
     pub(super) async fn export(&self, from: Bytes, view: Option<HeldView>, bytes_max: u32) -> Result<Exported, Error> {
-        let wants_ttls = self.router.knows(ClusterVersion::REPORTS);
-        let answer = self.send(Op::Export { from, view, bytes_max, wants_ttls }).await?;
+        let answer = self.send(Op::Export { from, view, bytes_max, wants_ttls: true }).await?;
         self.exported(router::exported(answer)?).await
     }
 

@@ -15,15 +15,11 @@ use crate::{
     api::{Outcome, keys::Cut},
     env::Env,
     log,
-    types::ClusterVersion,
     wire::CutId,
 };
 
 /// `POST /cuts`.
 pub(super) async fn begin<E: Env>(Authorized(front): Authorized<E>) -> Response {
-    if front.lacks(ClusterVersion::TRANSACTIONS) {
-        return plain_error(&ApiError::needs_version("some nodes run a build without cuts"));
-    }
     let _in_flight = match front.admit("scan") {
         Ok(in_flight) => in_flight,
         Err(full) => return plain_error(&ApiError::of("", full)),

@@ -1,4 +1,4 @@
-//! `/watch`, `/delete-range`, `/merge` and `/presplit`, which an older cluster does not know.
+//! `/watch`, `/delete-range`, `/merge` and `/presplit`.
 
 use axum::{
     Extension,
@@ -21,7 +21,6 @@ use crate::{
     api::{Outcome, watch::Watch},
     env::Env,
     front::{Admin, Front},
-    types::ClusterVersion,
     watch::Ids,
 };
 
@@ -34,7 +33,6 @@ pub(super) async fn watch<E: Env>(
     body: Body,
 ) -> Response {
     let answer = async {
-        demand_version(&front, ClusterVersion::RANGES, "watches")?;
         let asked: Watch = if method == Method::POST { read(&front, body).await? } else { keys::watch_of(&uri)? };
         let start = keys::start(asked, &headers, &front.limits)?;
         let _in_flight = front.admit("watch").map_err(|full| ApiError::of("", full))?;
@@ -50,7 +48,6 @@ pub(super) async fn watch<E: Env>(
 pub(super) async fn delete_range<E: Env>(Authorized(front): Authorized<E>, body: Body) -> Response {
     let deleted = async {
         demand_writer(front.caller())?;
-        demand_version(&front, ClusterVersion::RANGES, "deletions of ranges")?;
         let range = keys::to_delete(read(&front, body).await?, &front.limits)?;
         let _in_flight = front.admit("delete_range").map_err(|full| ApiError::of("", full))?;
         Ok::<_, ApiError>(front.delete_range(range).await?)
@@ -60,11 +57,7 @@ pub(super) async fn delete_range<E: Env>(Authorized(front): Authorized<E>, body:
 
 /// `POST /merge {"key": ...}`: the shard that begins at the key becomes a part of the one before it.
 pub(super) async fn merge<E: Env>(front: Admin<E>, body: Body) -> Response {
-    let asked = async {
-        demand_version(&front, ClusterVersion::RANGES, "merges")?;
-        keys::boundary(read(&front, body).await?, &front.limits)
-    };
-    match asked.await {
+    match read(&front, body).await.and_then(|boundary| keys::boundary(boundary, &front.limits)) {
         Err(error) => plain_error(&error),
         Ok(key) => {
             let name = String::from_utf8_lossy(&key).into_owned();
@@ -75,26 +68,13 @@ pub(super) async fn merge<E: Env>(front: Admin<E>, body: Body) -> Response {
 
 /// `POST /presplit {"key": ...}`: a split ahead of a load. Unlike that of `/split`, its boundary may be merged away.
 pub(super) async fn presplit<E: Env>(front: Admin<E>, body: Body) -> Response {
-    let asked = async {
-        demand_version(&front, ClusterVersion::BULK, "splits ahead of a load")?;
-        keys::boundary(read(&front, body).await?, &front.limits)
-    };
-    match asked.await {
+    match read(&front, body).await.and_then(|boundary| keys::boundary(boundary, &front.limits)) {
         Err(error) => plain_error(&error),
         Ok(key) => {
             let name = String::from_utf8_lossy(&key).into_owned();
             answer_data(&name, front.split(key.into(), false).await, false)
         }
     }
-}
-
-fn demand_version<E: Env>(front: &Front<E>, version: ClusterVersion, feature: &str) -> Result<(), ApiError> {
-    // A node learns the version when its store is registered. Until then its router answers 503.
-    if !front.lacks(version) {
-        return Ok(());
-    }
-    let why = format!("{feature} need {version}, which comes when all nodes run a newer build");
-    Err(ApiError::needs_version(why))
 }
 
 pub(super) async fn read<E: Env, T: DeserializeOwned>(front: &Front<E>, body: Body) -> Result<T, ApiError> {

@@ -3,10 +3,9 @@
 use std::sync::Mutex;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
 
 use super::{
-    batch::{Batch, Halt, Held, KEYS_AT_ONCE},
+    batch::{Batch, Halt, Held},
     empty_key,
     glob::Pattern,
     resp::Reply,
@@ -18,8 +17,8 @@ use crate::{
     front::{Front, Sieve},
     mutex::lock,
     threshold::{Threshold, threshold},
-    types::{ClusterVersion, KeyRange, Order},
-    wire::{Op, Read, ReadDetail, ScanDetail},
+    types::{KeyRange, Order},
+    wire::{Read, ReadDetail, ScanDetail},
 };
 
 /// Rows and bytes of a page.
@@ -145,25 +144,5 @@ pub(super) async fn keys<E: Env>(batch: &Batch<E>, pattern: &Pattern) -> Result<
 
 /// `FLUSHDB`: removes the keys that the caller may write.
 pub(super) async fn flush<E: Env>(front: &Front<E>) -> Result<Reply, Error> {
-    if front.knows(ClusterVersion::RANGES) {
-        return front.delete_all().await.map(|()| Reply::OK);
-    }
-    flush_key_by_key(front).await
-}
-
-async fn flush_key_by_key<E: Env>(front: &Front<E>) -> Result<Reply, Error> {
-    let front = front.as_writer()?;
-    let (mut next, mut is_begun) = (Some(Bytes::new()), false);
-    let partly = |failure: Error| failure.after_part("some keys are removed");
-    while let Some(start) = next {
-        let found = page(&front, None, start, ROWS.get()).await;
-        let (keys, more) = if is_begun { found.map_err(partly)? } else { found? };
-        is_begun |= !keys.is_empty();
-        for some in keys.chunks(KEYS_AT_ONCE.get()) {
-            let deletions = some.iter().map(|key| front.execute(Op::delete(key.clone())));
-            join_all(deletions).await.into_iter().try_for_each(|result| result.map(drop)).map_err(partly)?;
-        }
-        next = more;
-    }
-    Ok(Reply::OK)
+    front.delete_all().await.map(|()| Reply::OK)
 }

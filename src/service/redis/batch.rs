@@ -13,7 +13,7 @@ use crate::{
     front::{Front, InFlight},
     probe::probe,
     threshold::{Threshold, threshold},
-    types::{ClusterVersion, Instant},
+    types::Instant,
 };
 
 /// An answer comes within this time. Many clients give up after three seconds, and send the command again.
@@ -159,11 +159,6 @@ impl<E: Env> Batch<E> {
         self.front = self.front.again();
     }
 
-    /// Whether all nodes know transactions. Before that only those on one key work.
-    pub fn has_transactions(&self) -> bool {
-        self.front.knows(ClusterVersion::TRANSACTIONS)
-    }
-
     /// Counts the hits and misses in the reply to `GET` or `MGET`.
     pub fn note_read(&mut self, reply: &Reply) {
         match reply {
@@ -184,7 +179,7 @@ impl<E: Env> Batch<E> {
     }
 
     pub fn clock(&self) -> Clock {
-        Clock { unix: self.front.env.unix_time().as_millis() as u64, keeps_ends: self.has_transactions() }
+        Clock { unix: self.front.env.unix_time().as_millis() as u64 }
     }
 
     /// The error of a command that failed.

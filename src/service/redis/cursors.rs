@@ -10,12 +10,7 @@ use std::{
 
 use bytes::Bytes;
 
-use crate::{
-    env::Env,
-    front::Front,
-    mutex::lock,
-    types::{ClusterVersion, StoreId},
-};
+use crate::{env::Env, front::Front, mutex::lock, types::StoreId};
 
 /// Scans that can be continued. A new one takes the place of a stale one, or else of the oldest.
 const CURSORS_MAX: usize = 16_384;
@@ -28,7 +23,7 @@ const RESTARTS_MAX: u64 = 3;
 
 const SERIALS: u64 = 1 << 38;
 const ISSUERS: u64 = 1 << 12;
-/// Older builds issue lower numbers. Twice as much is the limit of clients that use floating-point numbers.
+/// The lowest number of a cursor. Twice as much is the limit of clients that use floating-point numbers.
 const NUMBER_MIN: u64 = 1 << 52;
 
 /// The parts of a cursor's number.
@@ -131,10 +126,8 @@ impl Cursors {
         }
         let cursor = Cursor::parse(number)?;
         let key = match self.own(front.store(), number) {
-            None if front.knows(ClusterVersion::SESSIONS) => {
-                front.ask_for_cursor(number, |store| cursor.may_be_from(store)).await
-            }
-            own => Some(own?),
+            None => front.ask_for_cursor(number, |store| cursor.may_be_from(store)).await,
+            own => own,
         };
         let restarts = cursor.restarts + u64::from(key.is_none());
         (restarts <= RESTARTS_MAX).then(|| ScanPosition { key: key.unwrap_or_default(), restarts })

@@ -9,7 +9,7 @@ use super::{
     empty_key::stored,
     parse::Command,
     resp::ARG_MEMORY,
-    transaction::{Sight, fetch},
+    transaction::Sight,
 };
 use crate::{
     budget::Full,
@@ -101,13 +101,10 @@ impl Watch {
             return Err(Error::from(Full).into());
         }
         let _in_flight = batch.admit(true).await?;
-        match keys.first_key_value() {
-            None => Ok(Sight::new()),
-            Some((key, _)) if count == 1 && !batch.has_transactions() => {
-                Ok(Sight::from([(key.clone(), batch.in_time(true, fetch(&batch.front, key)).await?)]))
-            }
-            Some(_) => batch.in_time(true, batch.front.look(keys, false)).await,
+        if keys.is_empty() {
+            return Ok(Sight::new());
         }
+        batch.in_time(true, batch.front.look(keys, false)).await
     }
 
     pub fn memory(&self) -> usize {

@@ -348,7 +348,7 @@ mod tests {
     use super::*;
     use crate::wire::{Change, Found, Seen};
 
-    const CLOCK: Clock = Clock { unix: 400, keeps_ends: true };
+    const CLOCK: Clock = Clock { unix: 400 };
 
     fn slot(value: &'static str, millis_left: Option<u64>, unix_end: Option<u64>) -> Slot {
         let found = Some(Found { value: value.into(), version: 1, millis_left });

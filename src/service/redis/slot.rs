@@ -9,8 +9,6 @@ use crate::wire::{Change, Edit, Seen, Ttl};
 pub(super) struct Clock {
     /// Milliseconds since 1970.
     pub unix: u64,
-    /// Whether the cluster knows [`Ttl::Until`].
-    pub keeps_ends: bool,
 }
 
 /// The TTL of a key after a command.
@@ -34,7 +32,7 @@ impl Expiry {
             Expiry::Millis(millis) => Some(Ttl::Millis(millis)),
             Expiry::At(unix_end) if unix_end > clock.unix => {
                 let millis = (unix_end - clock.unix).min(Ttl::MILLIS_MAX);
-                Some(if clock.keeps_ends { Ttl::Until { millis, unix_end } } else { Ttl::Millis(millis) })
+                Some(Ttl::Until { millis, unix_end })
             }
             Expiry::At(_) | Expiry::Over => None,
         }

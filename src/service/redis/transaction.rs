@@ -21,7 +21,6 @@ use crate::{
     front::Front,
     planted,
     probe::probe,
-    types::ClusterVersion,
     wire::{Change, Edit, KEYS_MAX, KeyUse, Program, Read, ReadDetail, Seen, Test, Ttl, When, Write, WriteDetail},
 };
 
@@ -147,9 +146,9 @@ impl<E: Env> Batch<E> {
                 result => return result,
             }
         }
-        let (mut values, can_lock) = (Share::default(), self.has_transactions());
+        let mut values = Share::default();
         // A condition on the version does not notice that a watched key has come and gone.
-        let mut may_race = keys.len() <= 1 && (transaction.watched.is_empty() || !can_lock);
+        let mut may_race = keys.len() <= 1 && transaction.watched.is_empty();
         for _ in 0..TRIES {
             if may_race {
                 let mut seen = self.before_commit(Box::pin(self.see(transaction, &keys))).await?;
@@ -163,13 +162,13 @@ impl<E: Env> Batch<E> {
                 let Seen { found, revision, .. } = seen.remove(&key).expect("only a key that was read is changed");
                 let version = found.map(|found| found.version);
                 // The key has come and gone, and a plain write would leave no trace of that for `WATCH`.
-                if can_lock && version.is_none() && change == Change::Remove {
+                if version.is_none() && change == Change::Remove {
                     may_race = false;
                     continue;
                 }
                 let write = write_of(key, change);
                 // Clients react badly to the unknown outcome of a script, see `Session::stop_fallback`.
-                let is_done = if transaction.calls().next().is_some() && self.front.knows(ClusterVersion::SESSIONS) {
+                let is_done = if transaction.calls().next().is_some() {
                     self.in_time(false, Box::pin(self.front.swap(version, revision, write))).await?
                 } else {
                     self.in_time(false, self.write_if(version, write)).await?
@@ -178,7 +177,7 @@ impl<E: Env> Batch<E> {
                     return Ok(outcome.replies);
                 }
                 probe!(Transactions, "a Redis command that reads and then writes loses a race and begins again");
-                may_race = !can_lock;
+                may_race = false;
             } else {
                 let locked = Box::pin(self.in_time(true, self.front.lock(keys.clone())));
                 let locked = self.before_commit(locked).await.map_err(|halt| self.for_values(halt))?;
@@ -197,7 +196,7 @@ impl<E: Env> Batch<E> {
 
     /// The program that does all commands, if there is one.
     fn program(&self, transaction: &Transaction) -> Option<Program> {
-        let clock = self.has_transactions().then(|| self.clock())?;
+        let clock = self.clock();
         let mut program = Program::default();
         for (key, seen) in &transaction.watched {
             program.conditions.push((key.clone(), Test::When(When::Version(seen.found.as_ref()?.version))));
@@ -239,11 +238,11 @@ impl<E: Env> Batch<E> {
     async fn see(&self, transaction: &Transaction, keys: &BTreeMap<Bytes, KeyUse>) -> Result<Sight, Halt> {
         let Some((key, _)) = keys.first_key_value() else { return Ok(Sight::new()) };
         // A follower may answer a plain read.
-        if keys.len() == 1 && (transaction.takes_plain_read() || !self.has_transactions()) {
+        if keys.len() == 1 && transaction.takes_plain_read() {
             let seen = self.in_time(true, fetch(&self.front, key)).await?;
             // The end that a client has named may lie beyond the store's longest TTL.
             let is_far = seen.found.as_ref().and_then(|found| found.millis_left) > Some(Ttl::MILLIS_MAX / 2);
-            if !is_far || !self.has_transactions() {
+            if !is_far {
                 return Ok(Sight::from([(key.clone(), seen)]));
             }
         }

@@ -68,11 +68,9 @@ pub struct Standing {
     /// Whether it serves keys, with or without `peers`.
     #[serde(default)]
     pub serves: bool,
-    /// Its data folder; 0 from an older build.
-    #[serde(default)]
+    /// Its data folder.
     pub node: u64,
-    /// Its incarnation; 0 from an older build.
-    #[serde(default)]
+    /// Its incarnation.
     pub incarnation: u64,
 }
 
@@ -81,10 +79,9 @@ pub async fn fetch_members<E: Env>(env: &E, url: &str, timeout: Duration) -> Res
     parse(&get(env, url, "/members", timeout).await?)
 }
 
-/// Asks the member at `url` for its standing. `None` if it runs an older build.
-pub(crate) async fn fetch_standing<E: Env>(env: &E, url: &str, timeout: Duration) -> Result<Option<Standing>, String> {
-    let answer = get(env, url, "/founding", timeout).await?;
-    if answer.status == 404 { Ok(None) } else { parse(&answer).map(Some) }
+/// Asks the member at `url` for its standing.
+pub(crate) async fn fetch_standing<E: Env>(env: &E, url: &str, timeout: Duration) -> Result<Standing, String> {
+    parse(&get(env, url, "/founding", timeout).await?)
 }
 
 async fn get<E: Env>(env: &E, url: &str, path: &str, timeout: Duration) -> Result<Answer, String> {

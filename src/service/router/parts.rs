@@ -54,8 +54,6 @@ impl<E: Env> Router<E> {
     pub(crate) async fn read_part(&self, origin: Origin, request: PageRequest, proof: Proof) -> Result<Part, Error> {
         let PageRequest { range, order, rows_max, bytes_max, detail } = request;
         let is_part = proof != Proof::None && self.knows(ClusterVersion::SAFE_DEFAULTS);
-        // The stores of an older cluster always send values.
-        let sent_detail = if self.lacks(ClusterVersion::BULK) { ScanDetail::Values } else { detail };
         let mut asked = range.clone();
         loop {
             if order == Order::Descending {
@@ -65,11 +63,8 @@ impl<E: Env> Router<E> {
             if proof == Proof::Needed && !is_part {
                 revision = Some(self.list(&asked, 0).await?.span.revision);
             }
-            let op = Op::Scan { range: asked.clone(), rows_max, bytes_max, detail: sent_detail, order, is_part };
-            let mut answer = self.send_for(origin, op).await?;
-            if sent_detail != detail {
-                answer = answer.reduced_to(detail);
-            }
+            let op = Op::Scan { range: asked.clone(), rows_max, bytes_max, detail, order, is_part };
+            let answer = self.send_for(origin, op).await?;
             let mut part = match answer {
                 Answer::Range(RangeAnswer::Part { rows, next, revision, ends_at_lock }) => {
                     Part { rows, next, revision, is_one_moment: revision.is_some(), ends_at_lock }

@@ -11,7 +11,7 @@ use crate::{
     planted,
     probe::probe,
     threshold::{Threshold, threshold},
-    types::{ClusterVersion, KeyRange, Order},
+    types::{KeyRange, Order},
     wire::{Found, Op, RangeAnswer, RangeOp, ScanDetail, Span},
 };
 
@@ -145,18 +145,10 @@ impl<E: Env> Router<E> {
         bytes_max: u32,
         detail: ScanDetail,
     ) -> Result<Scanned, Error> {
-        let answer = if detail == ScanDetail::Values || self.knows(ClusterVersion::BULK) {
-            probe!(Reads, detail == ScanDetail::Keys, "a scan reads keys without their values");
-            probe!(Reads, detail == ScanDetail::Count, "a scan counts keys without reading their values");
-            self.send_for(
-                origin,
-                Op::Scan { range, rows_max, bytes_max, detail, order: Order::Ascending, is_part: false },
-            )
-            .await?
-        } else {
-            // The stores of an older cluster always send values.
-            self.send_for(origin, Op::scan(range, rows_max, bytes_max)).await?.reduced_to(detail)
-        };
+        probe!(Reads, detail == ScanDetail::Keys, "a scan reads keys without their values");
+        probe!(Reads, detail == ScanDetail::Count, "a scan counts keys without reading their values");
+        let op = Op::Scan { range, rows_max, bytes_max, detail, order: Order::Ascending, is_part: false };
+        let answer = self.send_for(origin, op).await?;
         match answer {
             Answer::Rows { rows, next } if detail != ScanDetail::Count => Ok(Scanned::of_rows(rows, next)),
             Answer::Counted { keys, next } if detail == ScanDetail::Count => {

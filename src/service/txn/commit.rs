@@ -20,7 +20,7 @@ use crate::{
     mutex::lock,
     planted,
     probe::probe,
-    types::{ClusterVersion, Instant},
+    types::Instant,
     wire::{LockOwner, Program, Ran, Seen, Settlements, TxnAnswer, TxnOp},
 };
 
@@ -136,9 +136,6 @@ impl<E: Env> Transactions<E> {
 
     /// Asks for the outcome of a try whose answer was lost. If it has not committed, it never will.
     async fn inquire(&self, owner: &LockOwner, revision: u64, deadline: Instant) -> Decision {
-        if !self.router.knows(ClusterVersion::SESSIONS) {
-            return Decision::Lost;
-        }
         buggify!(E, Transactions, "txn-inquiry-late");
         match self.router.ask_shard(TxnOp::Inquire(owner.clone(), revision), deadline).await {
             Ok((TxnAnswer::Outcome(Some(true)), _)) => Decision::Committed,

@@ -31,7 +31,7 @@ use crate::{
     metrics::Metrics,
     mutex::lock,
     router::Router,
-    types::{ClusterVersion, Incarnation, Instant},
+    types::{Incarnation, Instant},
     wire::{KeyUse, Program, TxnOp, WriteId},
 };
 
@@ -127,7 +127,7 @@ impl<E: Env> Transactions<E> {
             let ends = uses.first().zip(uses.last());
             let committing_shard = || {
                 let shards = self.router.by_shard(&uses);
-                let may_be_any = !matches!(length, Length::Long) && self.router.knows(ClusterVersion::HOT_KEYS);
+                let may_be_any = !matches!(length, Length::Long);
                 match &shards[..] {
                     [] | [_] => None,
                     _ if may_be_any => Some(lock(&self.hot_keys).choose(&uses, &shards)),
@@ -142,7 +142,7 @@ impl<E: Env> Transactions<E> {
             };
             Strategy::choose(&program, &uses, situation)
         };
-        let in_one_shard = id.map(|id| id.keeping_results(self.router.knows(ClusterVersion::REPLAYS)));
+        let in_one_shard = id.map(|id| id.keeping_results(true));
         Ok(Prepared {
             op: Arc::new(TxnOp::Run(program, in_one_shard)),
             id,

@@ -17,7 +17,7 @@ use crate::{
     error::{Cause, Error},
     planted,
     probe::probe,
-    types::{Attempts, ClusterVersion, Instant},
+    types::{Attempts, Instant},
     wire::{
         Change, Effect, KeyUse, Program, Ran, Remember, Replay, Seen, Settlements, Slot, TxnAnswer, WriteId,
         encoded_bytes,
@@ -192,7 +192,7 @@ impl<E: Env> Transactions<E> {
 
     /// The results that commit with `settlements`. They never make a decision too long for its entry.
     fn replay_beside(&self, settlements: &Settlements, program: &Program, ran: &Ran) -> Option<Replay> {
-        let replay = Replay::new(program, ran).filter(|_| self.router.knows(ClusterVersion::REPLAYS))?;
+        let replay = Replay::new(program, ran)?;
         let bytes = encoded_bytes(settlements) + replay.bytes() + self.limits.key_bytes_max + DECISION_BYTES;
         (bytes as u64 <= self.router.entry_bytes_max()).then_some(replay)
     }

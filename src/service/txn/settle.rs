@@ -31,7 +31,6 @@ use crate::{
     probe::probe,
     router::Router,
     threshold::{Threshold, threshold},
-    types::ClusterVersion,
     wire::{Change, KEYS_MAX, LockOwner, Settlements, TxnAnswer, TxnId, TxnOp, encoded_bytes},
 };
 
@@ -103,7 +102,7 @@ impl<E: Env> Settler<E> {
             keys.first().zip(keys.last()).is_some_and(|((first, _), (last, _))| self.router.is_one_shard(first, last))
         };
         match end {
-            End::Short(keys) if self.router.knows(ClusterVersion::SHARED_ENDS) && is_shared(&keys) => {
+            End::Short(keys) if is_shared(&keys) => {
                 let mut short = lock(&self.short);
                 short.push((keys[0].0.clone(), (owner, keys)));
                 if short.len() == 1 {

@@ -15,9 +15,6 @@ const FIRST_NUMBER: u64 = 4_000_000_000_000_000;
 /// Writes, and sends another copy, or a changed one, some time later. The history has one write, which ends before that copy is sent.
 /// Gives the outcome, and the write with its id.
 pub async fn set(client: &mut Client<impl Cluster>, node: usize, ask: Ask) -> (Observed, Option<Ask>) {
-    if client.cluster.may_ignore_write_ids() {
-        return (client.operate(node, &Ask { id: None, ..ask }).await, None);
-    }
     let number = session_number(client);
     // The next write of a session would restore an entry that a shard has lost, so most sessions have only one.
     let session = number.filter(|number| !number.is_multiple_of(3)).unwrap_or_default();
@@ -72,8 +69,7 @@ async fn demand_refusal_of_change(client: &mut Client<impl Cluster>, node: usize
 /// The number of the next write in the client's session; `None` for the half that get an `Idempotency-Key`.
 pub fn session_number(client: &Client<impl Cluster>) -> Option<u64> {
     let now = client.cluster.now();
-    (now.as_millis().is_multiple_of(2) && client.cluster.knobs().all_know(ClusterVersion::SESSIONS))
-        .then_some(FIRST_NUMBER + now.as_micros() as u64)
+    now.as_millis().is_multiple_of(2).then_some(FIRST_NUMBER + now.as_micros() as u64)
 }
 
 /// The header that carries this id. Only that of a session has a space.

@@ -11,7 +11,7 @@ use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use matrixkv::{
     client::Client as Program,
-    types::{ClusterVersion, KeyRange, Order},
+    types::{KeyRange, Order},
 };
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
@@ -77,7 +77,7 @@ pub async fn read_some(client: &mut Client<impl Cluster>, node: usize, first: us
     let end = if first + count < knobs.keys { knobs.key(first + count) } else { String::new() };
     let asked_at = client.cluster.now();
     write_down(client, node, |_| EventType::Invoke, &asked, &Rows::new());
-    let order = order_by_turns(client, first + count);
+    let order = order_by_turns(first + count);
     let found = page(client, node, &start, &end, None, order).await;
     match &found {
         Ok((rows, next)) => {
@@ -99,9 +99,9 @@ pub async fn read_some(client: &mut Client<impl Cluster>, node: usize, first: us
     answered
 }
 
-/// Descending for an odd `number`, if the cluster can do that. A plan names no order, so old plans stay valid.
-fn order_by_turns(client: &Client<impl Cluster>, number: usize) -> Order {
-    Order::reversed_if(number % 2 == 1 && client.cluster.knobs().all_know(ClusterVersion::REVERSE_SCANS))
+/// Descending for an odd `number`. A plan names no order, so old plans stay valid.
+fn order_by_turns(number: usize) -> Order {
+    Order::reversed_if(number % 2 == 1)
 }
 
 impl<G: Cluster> Client<G> {
@@ -147,7 +147,7 @@ pub fn wrong(client: &Client<impl Cluster>, node: usize, what: &str, why: String
 async fn scan(client: &mut Client<impl Cluster>, prefix: &str, node: usize) -> Result<Rows, String> {
     let (mut rows, mut start) = (Rows::new(), prefix.to_owned());
     let mut end = end_of(prefix);
-    let order = order_by_turns(client, node);
+    let order = order_by_turns(node);
     // Earlier releases take no prefix.
     let prefix = (!client.cluster.knobs().old_builds).then_some(prefix);
     loop {

@@ -7,7 +7,7 @@ use crate::{
     env::Env,
     error::{Cause, Error},
     probe::probe,
-    types::{ClusterVersion, Incarnation, KeyRange, Order, StoreId},
+    types::{Incarnation, KeyRange, Order, StoreId},
     wire::{ChangedKeys, CutId, CutPage, CutReply, CutStep, PieceRevision, PieceTime},
 };
 
@@ -24,7 +24,7 @@ pub(crate) struct CutRevisions {
 impl<E: Env> CutCoordinator<E> {
     /// Each store that is asked keeps the keys of its changes from now on, also if it has no part in this cut.
     pub async fn revisions(&self, cut: CutId) -> Result<CutRevisions, Error> {
-        self.router.demand_version(ClusterVersion::POINTS)?;
+        self.router.demand_registered()?;
         let patience = self.router.rpc().patience(PATIENCE);
         let replies = self.step_stores(&self.router.store_addresses(), cut, CutStep::Revisions, patience).await;
         let have_all_answered = replies.iter().all(|reply| !matches!(reply, None | Some(CutReply::Later(_))));
@@ -64,7 +64,7 @@ impl<E: Env> CutCoordinator<E> {
 
     /// `range` lies in one piece.
     pub async fn changed_keys(&self, cut: CutId, range: KeyRange, after: u64) -> Result<ChangedKeys, Error> {
-        self.router.demand_version(ClusterVersion::POINTS)?;
+        self.router.demand_registered()?;
         match self.ask_piece(cut, &range.start.clone(), CutStep::ChangedKeys { range, after }).await? {
             CutReply::ChangedKeys(changed) => Ok(changed),
             _ => Err(Error::unexpected_reply("a cut")),
@@ -73,7 +73,7 @@ impl<E: Env> CutCoordinator<E> {
 
     /// As [`Self::page`], for ascending `keys`, of which there is at least one.
     pub async fn rows(&self, cut: CutId, keys: Vec<Bytes>, bytes_max: u32) -> Result<CutPage, Error> {
-        self.router.demand_version(ClusterVersion::POINTS)?;
+        self.router.demand_registered()?;
         match self.ask_piece(cut, &keys[0].clone(), CutStep::Rows { keys, bytes_max }).await? {
             CutReply::Page(page) => self.resolve_locks(cut, page, Order::Ascending, bytes_max).await,
             _ => Err(Error::unexpected_reply("a cut")),

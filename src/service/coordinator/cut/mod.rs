@@ -109,7 +109,7 @@ impl<E: Env> CutCoordinator<E> {
         is_admin: bool,
     ) -> BoxFuture<'a, Result<CutId, Error>> {
         Box::pin(async move {
-            self.router.demand_version(ClusterVersion::TRANSACTIONS)?;
+            self.router.demand_registered()?;
             let deadline = self.router.env().now() + self.router.deadline();
             let mut backoff = Backoff::new(RETRY_MIN, RETRY_MAX);
             loop {
@@ -163,9 +163,7 @@ impl<E: Env> CutCoordinator<E> {
     /// Lets the stores give up their views.
     pub fn end(&self, cut: CutId) {
         lock(&self.known).remove(cut);
-        if self.router.knows(ClusterVersion::TRANSACTIONS) {
-            self.send_step(self.router.store_addresses(), cut, CutStep::End);
-        }
+        self.send_step(self.router.store_addresses(), cut, CutStep::End);
     }
 
     /// The address of the store that has `key` in the cut.
@@ -213,7 +211,6 @@ impl<E: Env> CutCoordinator<E> {
         let mut part = range.clone();
         loop {
             if order == Order::Descending {
-                self.router.demand_version(ClusterVersion::REVERSE_SCANS)?;
                 part.start = lock(&self.known).last_boundary(cut, &part);
             }
             let step = if !detail.has_values() && self.router.knows(ClusterVersion::SAFE_DEFAULTS) {
@@ -261,7 +258,7 @@ impl<E: Env> CutCoordinator<E> {
         bytes_max: u32,
     ) -> BoxFuture<'_, Result<CutPage, Error>> {
         Box::pin(async move {
-            self.router.demand_version(ClusterVersion::TRANSACTIONS)?;
+            self.router.demand_registered()?;
             let page = self.stored_page(cut, detail, range, order, rows_max, bytes_max).await?;
             self.resolve_locks(cut, page, order, bytes_max).await
         })

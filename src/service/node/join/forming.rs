@@ -65,19 +65,13 @@ async fn has_been_replicated<E: Env>(context: &Context<E>) {
             let members = context.router.status().await.members;
             let asked =
                 members.iter().map(|member| fetch_standing(&context.env, &member.client_url, ANSWER_TIMEOUT_MIN));
-            if join_all(asked)
-                .await
-                .iter()
-                .flatten()
-                .flatten()
-                .any(|member| member.serves && member.cluster_id == cluster.0)
-            {
+            if join_all(asked).await.iter().flatten().any(|member| member.serves && member.cluster_id == cluster.0) {
                 return;
             }
             continue;
         }
         let answers = rounds.ask(context).await;
-        if answers.iter().flatten().flatten().any(|peer| peer.takes_writes && peer.cluster_id == cluster.0) {
+        if answers.iter().flatten().any(|peer| peer.takes_writes && peer.cluster_id == cluster.0) {
             return;
         }
     }

@@ -38,7 +38,7 @@ pub(in crate::node) async fn watch_peers<E: Env>(
         let answers = if context.network.allowed().is_set() { Vec::new() } else { rounds.ask(&context).await };
         let is_complete = answers.iter().all(Result::is_ok);
         let own = peer_list::standing(&context, false);
-        let answers: Vec<_> = answers.into_iter().flatten().flatten().collect();
+        let answers: Vec<_> = answers.into_iter().flatten().collect();
         let is_forming = heard.was_founded && !answers.iter().chain([&own]).any(|peer| peer.takes_writes);
         let may_be_stuck = is_forming && is_complete && !answers.is_empty();
         let folders = if may_be_stuck { known_folders(&context).await } else { Vec::new() };
@@ -75,7 +75,7 @@ fn has_other_folder(peer: &Standing, folders: &[(String, NodeToken)]) -> bool {
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         host.trim_matches(['[', ']']) == peer.host.trim_matches(['[', ']'])
     };
-    peer.node != 0 && folders.iter().any(|(address, folder)| is_at_peer(address) && folder.0 != peer.node)
+    folders.iter().any(|(address, folder)| is_at_peer(address) && folder.0 != peer.node)
 }
 
 /// Records or withdraws a doubt, and logs a new one.
@@ -182,7 +182,6 @@ mod tests {
         };
         let with_folder = |node| Standing { node, ..standing("b", 0) };
         assert!(!is_lost(vec![with_folder(7), standing("c", 0)]), "it is joining");
-        assert!(!is_lost(vec![with_folder(0), standing("c", 0)]), "an older build names no folder");
         assert!(!is_lost(vec![with_folder(8)]), "the silent peer may take writes");
         assert!(is_lost(vec![with_folder(8), standing("c", 0)]));
         assert!(!is_lost(vec![with_folder(8), Standing { takes_writes: true, ..standing("c", 1) }]));

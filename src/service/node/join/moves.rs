@@ -206,12 +206,10 @@ async fn known_members<E: Env>(context: &Context<E>, folder: &SharedFolder) -> R
     Ok(folder.address_book.members.clone())
 }
 
-/// The folder of the node of this cluster that runs at the member's old client URL; [`NodeToken::NONE`] if it is an
-/// older build. The question goes over HTTP, because a hello would make that node remember this incarnation.
+/// The folder of the node of this cluster that runs at the member's old client URL.
+/// The question goes over HTTP, because a hello would make that node remember this incarnation.
 async fn node_at<E: Env>(context: &Context<E>, member: &MemberInfo) -> Option<NodeToken> {
-    let Some(standing) = fetch_standing(&context.env, &member.client_url, ANSWER_TIMEOUT).await.ok()? else {
-        return Some(NodeToken::NONE);
-    };
+    let standing = fetch_standing(&context.env, &member.client_url, ANSWER_TIMEOUT).await.ok()?;
     let own = context.identity.get();
     // The old address may be another name of this very process.
     let is_this_process = (standing.node, standing.incarnation) == (own.node.0, own.incarnation.0);

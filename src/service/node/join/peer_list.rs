@@ -20,8 +20,8 @@ use crate::{
 pub(super) const ANSWER_TIMEOUT_MIN: Duration = Duration::from_secs(4);
 const ANSWER_TIMEOUT_MAX: Duration = Duration::from_secs(32);
 
-/// The answer of a peer: `None` from an older build, and an error with the cause of silence.
-pub(super) type Answer = Result<Option<Standing>, String>;
+/// The answer of a peer, or an error with the cause of silence.
+pub(super) type Answer = Result<Standing, String>;
 
 /// The next step of a member with an empty folder.
 #[derive(Debug, PartialEq, Eq)]
@@ -95,9 +95,8 @@ impl Rounds {
     }
 }
 
-/// An older build has no list, and founds a cluster or joins one by itself.
-fn has_cluster(answer: &Option<Standing>) -> bool {
-    answer.as_ref().is_none_or(|peer| peer.cluster_id != 0)
+fn has_cluster(peer: &Standing) -> bool {
+    peer.cluster_id != 0
 }
 
 /// Decides for the member `host` of `peers` by the `answers` of the others.
@@ -112,7 +111,7 @@ pub(super) fn judge(host: &str, peers: &[String], answers: &[Answer]) -> Verdict
     if !silent.is_empty() {
         return wait(silent.join(", and "));
     }
-    let standings: Vec<_> = answers.iter().flatten().flatten().collect();
+    let standings: Vec<_> = answers.iter().flatten().collect();
     if let Some(peer) = standings.iter().find(|peer| peer.peers != peers) {
         return wait(format!("{:?} has the peers {:?}, and this node has {peers:?}", peer.host, peer.peers));
     }
@@ -133,6 +132,23 @@ mod tests {
 
     use super::*;
 
+    fn peers() -> Vec<String> {
+        ["a", "b", "c"].map(String::from).to_vec()
+    }
+
+    fn empty(host: &str) -> Standing {
+        Standing {
+            host: host.into(),
+            peers: peers(),
+            cluster_id: 0,
+            had_cluster: false,
+            takes_writes: false,
+            serves: false,
+            node: 0,
+            incarnation: 0,
+        }
+    }
+
     #[test]
     fn the_timeout_grows_while_peers_miss_it_and_none_has_a_cluster() {
         let (mut rounds, silent) = (Rounds::new(), || Err("no answer in time".into()));
@@ -142,35 +158,24 @@ mod tests {
             rounds.adapt(rounds.timeout, &[silent()]);
             assert_eq!(rounds.timeout.as_secs(), seconds);
         }
-        rounds.adapt(rounds.timeout, &[silent(), Ok(None)]);
+        rounds.adapt(rounds.timeout, &[silent(), Ok(Standing { cluster_id: 7, ..empty("c") })]);
         assert_eq!(rounds.timeout, ANSWER_TIMEOUT_MIN);
     }
 
     #[test]
     fn only_the_first_peer_founds_and_only_after_all_have_answered() {
-        let peers = ["a", "b", "c"].map(String::from).to_vec();
-        let empty = |host: &str| Standing {
-            host: host.into(),
-            peers: peers.clone(),
-            cluster_id: 0,
-            had_cluster: false,
-            takes_writes: false,
-            serves: false,
-            node: 0,
-            incarnation: 0,
-        };
-        let of_first = |last: Answer| judge("a", &peers, &[Ok(Some(empty("b"))), last]);
-        assert_eq!(of_first(Ok(Some(empty("c")))), Verdict::Found);
-        assert_eq!(of_first(Ok(Some(Standing { cluster_id: 7, ..empty("c") }))), Verdict::Join);
-        assert_eq!(of_first(Ok(None)), Verdict::Join);
+        let peers = peers();
+        let of_first = |last: Answer| judge("a", &peers, &[Ok(empty("b")), last]);
+        assert_eq!(of_first(Ok(empty("c"))), Verdict::Found);
+        assert_eq!(of_first(Ok(Standing { cluster_id: 7, ..empty("c") })), Verdict::Join);
         for (last, cause) in [
             (Err("c is silent".into()), "c is silent"),
-            (Ok(Some(Standing { peers: peers[1..].to_vec(), ..empty("c") })), "has the peers"),
-            (Ok(Some(Standing { had_cluster: true, ..empty("c") })), "damaged files"),
-            (Ok(Some(empty("b"))), "the address of c"),
+            (Ok(Standing { peers: peers[1..].to_vec(), ..empty("c") }), "has the peers"),
+            (Ok(Standing { had_cluster: true, ..empty("c") }), "damaged files"),
+            (Ok(empty("b")), "the address of c"),
         ] {
             assert_matches!(of_first(last), Verdict::Wait(why) if why.contains(cause), "{cause}");
         }
-        assert_matches!(judge("b", &peers, &[Ok(Some(empty("a"))), Ok(Some(empty("c")))]), Verdict::Wait(_));
+        assert_matches!(judge("b", &peers, &[Ok(empty("a")), Ok(empty("c"))]), Verdict::Wait(_));
     }
 }

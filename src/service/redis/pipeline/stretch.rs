@@ -153,7 +153,7 @@ pub(super) mod tests {
         parse::{Command, parse},
     };
 
-    pub const CLOCK: Clock = Clock { unix: 400, keeps_ends: true };
+    pub const CLOCK: Clock = Clock { unix: 400 };
 
     pub fn parsed(pipeline: &'static str) -> Vec<OnKeys> {
         let command = |text: &'static str| match parse(&Vec::from_iter(text.split(' ').map(Bytes::from)), 0) {

@@ -11,7 +11,7 @@ use matrixkv::{
     client::{Client as Program, Failure},
     env::{Disk, Env, Raise, within},
     probe::Area,
-    types::{ClusterVersion, KeyRange, Rng},
+    types::{KeyRange, Rng},
 };
 use serde_json::{Value, json};
 
@@ -121,8 +121,7 @@ pub async fn back_up_under_faults(
             // Only a backup of one moment has the keyspaces of etcd's API.
             compare_with_model(&world, &content, &what, without_reserved(KeyRange::all()), at..=world.now());
         }
-        if moments == Moments::One && !backup.is_of_one_moment() && world.knobs().all_know(ClusterVersion::TRANSACTIONS)
-        {
+        if moments == Moments::One && !backup.is_of_one_moment() {
             return wrong(&world, "is not of one moment".into());
         }
         let judged = judge(&world, &backup, &content, &keys, has_user, at);
@@ -227,8 +226,7 @@ fn compare_with_model(world: &World, content: &Content, what: &str, range: KeyRa
     read.invariant = Invariant::Backup;
     // A restore leaves out a key whose TTL has run out in the chain.
     for (key, (value, ttl)) in content.rows.iter().filter(|(_, (_, ttl))| *ttl != Some(Duration::ZERO)) {
-        // An older build exports no TTLs.
-        read.found_with_ttl(key, value, world.knobs().all_know(ClusterVersion::REPORTS).then_some(ttl.is_some()));
+        read.found_with_ttl(key, value, Some(ttl.is_some()));
     }
     world.record().observer.requests().note_read(read);
 }
@@ -325,10 +323,7 @@ fn judge(
     has_user: bool,
     began: Duration,
 ) -> Result<(), String> {
-    let may_lack_ttls =
-        !world.knobs().all_know(ClusterVersion::REPORTS) && backup.gaps().iter().any(|gap| gap.contains("lifetimes"));
-    let written = keys.written.clone().into_iter().filter(|(_, (_, ttl))| ttl.is_none() || !may_lack_ttls);
-    has_rows(&content.rows, &written.collect(), TTL / 10)?;
+    has_rows(&content.rows, &keys.written, TTL / 10)?;
     if keys.deleted.iter().any(|key| content.rows.contains_key(key)) {
         return Err("has a key that was deleted before it began".into());
     }

@@ -7,10 +7,7 @@ mod restore;
 mod ttls;
 mod undo;
 
-use matrixkv::{
-    probe::Area,
-    types::{ClusterVersion, Rng},
-};
+use matrixkv::{probe::Area, types::Rng};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -52,9 +49,9 @@ impl Workload for Backups {
         areas: &[Area::Backups, Area::Cuts],
     }];
 
-    fn check(&self, knobs: &Knobs) -> Result<(), String> {
-        if self.follows && !(self.backs_up && self.increments == 0 && knobs.all_know(ClusterVersion::POINTS)) {
-            return Err("follows needs backs-up, and excludes increments and older builds".into());
+    fn check(&self, _: &Knobs) -> Result<(), String> {
+        if self.follows && !(self.backs_up && self.increments == 0) {
+            return Err("follows needs backs-up, and excludes increments".into());
         }
         if self.increments > 2 { Err(format!("increments: {}, must be 0 to 2", self.increments)) } else { Ok(()) }
     }
@@ -102,14 +99,14 @@ fn back_up(knobs: &mut Knobs, rng: &mut Rng) {
     if rng.chance(0.4) {
         Transactions::add_to(knobs, millis(1000));
     } else {
-        knobs.workloads.insert(if knobs.has_redis() && rng.chance(0.6) { Clients::Leases } else { Clients::Set });
+        knobs.workloads.insert(if rng.chance(0.6) { Clients::Leases } else { Clients::Set });
     }
 }
 
 /// Chooses among a single backup, increments and points.
 fn choose_backup(knobs: &mut Knobs, rng: &mut Rng) {
-    let increments = if knobs.all_know(ClusterVersion::TRANSACTIONS) { pick(rng, &[0, 1, 2, 2]) } else { 0 };
-    let follows = knobs.all_know(ClusterVersion::POINTS) && seeded_rng(knobs.seed, "follows").chance(0.5);
+    let increments = pick(rng, &[0, 1, 2, 2]);
+    let follows = seeded_rng(knobs.seed, "follows").chance(0.5);
     knobs.set(Backups {
         backs_up: true,
         increments: if follows { 0 } else { increments },

@@ -11,7 +11,7 @@ mod request;
 mod turn;
 mod wrong;
 
-use matrixkv::{probe::Area, types::ClusterVersion};
+use matrixkv::probe::Area;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -37,10 +37,8 @@ impl Workload for Commands {
         name: "commands",
         weight: 4,
         knobs: |knobs, _| {
-            if knobs.all_know(ClusterVersion::TRANSACTIONS) {
-                knobs.workloads.insert(Clients::Commands);
-                knobs.orders_by_shard = !knobs.old_builds && seeded_rng(knobs.seed, "pipeline order").chance(0.25);
-            }
+            knobs.workloads.insert(Clients::Commands);
+            knobs.orders_by_shard = !knobs.old_builds && seeded_rng(knobs.seed, "pipeline order").chance(0.25);
         },
         faults: &["kill-leader", "cut-leader", "reset", "delay", "pause", "split-at", "rude-clients"],
         areas: &[Area::Protocols, Area::Writes],

@@ -88,7 +88,7 @@ impl<G: Cluster> Lane<G> {
         let nodes = cluster.knobs().nodes;
         let addresses = (0..nodes).map(|step| cluster.client_address((self.node + step) % nodes));
         let mut client = Client::with_env(self.client.env.clone(), addresses);
-        let has_retries = self.rng.chance(0.6) && !cluster.may_ignore_write_ids();
+        let has_retries = self.rng.chance(0.6);
         if has_retries {
             client = client.with_retries(pick(&mut self.rng, &PERIODS));
         }

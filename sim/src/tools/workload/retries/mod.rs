@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use matrixkv::{
     client::{Client as Program, Failure},
     probe::Area,
-    types::{ClusterVersion, Rng},
+    types::Rng,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -23,7 +23,7 @@ use crate::{
     cluster::Cluster,
     env::SimEnv,
     history::Outcome,
-    knobs::{Knobs, READERS, pick, seeded_rng},
+    knobs::{READERS, pick, seeded_rng},
     plan::Plan,
     world::World,
 };
@@ -60,13 +60,6 @@ impl Workload for Retries {
         faults: &["kill-leader", "transfer-leader", "reset", "cut-link", "old-messages", "restart"],
         areas: &[Area::Client, Area::Retries, Area::Writes, Area::Transactions],
     }];
-
-    fn check(&self, knobs: &Knobs) -> Result<(), String> {
-        if self.retries_writes && !knobs.all_know(ClusterVersion::SESSIONS) {
-            return Err("retries-writes: these builds have no client sessions".into());
-        }
-        Ok(())
-    }
 
     async fn simulate(self, world: World, plan: Plan, _: Phases) {
         if self.retries_writes {

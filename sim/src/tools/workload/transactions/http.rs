@@ -257,15 +257,11 @@ impl<G: Cluster> Teller<G> {
         body: &str,
     ) -> Result<Answer, End> {
         let answer = self.client.send(node, method, path, header, body.as_bytes()).await;
-        // The program of an earlier release knows neither the route nor the parameters.
-        let is_of_old_program =
-            |status| self.client.cluster.may_ignore_write_ids() && !path.starts_with("/kv/") && status < 500;
         match answer {
             Some(Ok(answer)) => match answer.status {
                 401 | 408 | 503 => Err(End::Refused(words(&answer))),
                 // A jump of the clock or a recovery has expired the session.
                 409 if header.is_some_and(|(name, _)| name == "client-session") => Err(End::Refused(words(&answer))),
-                status @ 400.. if is_of_old_program(status) => Err(End::Refused(words(&answer))),
                 504 => Err(End::Unknown(words(&answer))),
                 _ => Ok(answer),
             },

@@ -82,7 +82,7 @@ impl Workload for Transactions {
                 Transactions::add_to(knobs, millis(pick(rng, &[500, 1000])));
                 knobs.set(Transactions { reads_script_time: !knobs.old_builds, ..knobs.get() });
                 // In tiny shards each of their keys would get one of its own.
-                if knobs.all_know(ClusterVersion::TRANSACTIONS) && knobs.shard_capacity > 64 && rng.chance(0.6) {
+                if knobs.shard_capacity > 64 && rng.chance(0.6) {
                     knobs.set(Transactions { writes_pairs: true, writes_pipelines: true, ..knobs.get() });
                     // A coordinator that was aborted begins again only before its deadline.
                     knobs.request_deadline = millis(5000);
@@ -102,9 +102,6 @@ impl Workload for Transactions {
     ];
 
     fn check(&self, knobs: &Knobs) -> Result<(), String> {
-        if self.writes_stripes && !knobs.all_know(ClusterVersion::TRANSACTIONS) {
-            return Err("writes-stripes: these builds have no transactions".into());
-        }
         if self.reads_script_time && !knobs.all_know(ClusterVersion::SAFE_DEFAULTS) {
             return Err("reads-script-time: in these builds a script has the time of its node".into());
         }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use matrixkv::types::{ClusterVersion, Rng};
+use matrixkv::types::Rng;
 
 use super::teller::Teller;
 use crate::{
@@ -32,7 +32,7 @@ pub(super) async fn work<G: Cluster>(
     let mut teller = Teller::new(client, place, rng);
     let splits = if place == 0 { teller.rng.between(0, SPLITS_MAX) } else { 0 };
     let mut splits: Vec<_> = (0..splits).map(|_| teller.rng.duration(Duration::ZERO, heal_at)).collect();
-    let mut renames = place == 0 && cluster.knobs().all_know(ClusterVersion::TRANSACTIONS);
+    let mut renames = place == 0;
     loop {
         let into_round = Duration::from_nanos((cluster.now().as_nanos() % period.as_nanos()) as u64);
         cluster.think(period - into_round + teller.rng.duration(Duration::ZERO, latency * 4)).await;
@@ -62,12 +62,7 @@ pub(super) async fn read_all<G: Cluster>(client: &Client<G>, until: Duration) ->
     let mut teller = Teller::new(client.twin(0), 0, Rng::new(cluster.knobs().seed));
     for node in cluster.nodes_up() {
         teller.node = node;
-        // A cluster with older builds may never get transactions.
-        while !if cluster.knobs().all_know(ClusterVersion::TRANSACTIONS) {
-            teller.look(&Key::all()).await.is_some()
-        } else {
-            teller.scan_plainly().await
-        } {
+        while teller.look(&Key::all()).await.is_none() {
             if cluster.now() >= until {
                 return Err(format!("node{node} does not read the keys of the transactions"));
             }
@@ -81,8 +76,7 @@ pub(super) async fn read_all<G: Cluster>(client: &Client<G>, until: Duration) ->
 impl<G: Cluster> Teller<G> {
     /// Whether the request was done. `only_reads` is `None` for a client that reads and writes.
     async fn ask_any(&mut self, only_reads: Option<bool>) -> bool {
-        // Without transactions a command on several keys is refused.
-        let speaks_redis = self.client.cluster.knobs().all_know(ClusterVersion::TRANSACTIONS) && self.rng.chance(0.5);
+        let speaks_redis = self.rng.chance(0.5);
         let kinds = match only_reads {
             None => (0, 31),
             Some(true) => (0, 7),
@@ -93,7 +87,7 @@ impl<G: Cluster> Teller<G> {
             1 => return Box::pin(self.scan_one_moment()).await,
             4..8 => self.draw_reads(),
             8..11 => vec![self.draw_plain()],
-            11 if !self.client.cluster.may_ignore_write_ids() => return Box::pin(self.run_closure()).await,
+            11 => return Box::pin(self.run_closure()).await,
             12..16 if speaks_redis => return Box::pin(self.watch_and_replace()).await,
             12..16 => return Box::pin(self.compare_and_replace()).await,
             16..19 => self.draw_twin_write(),

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use matrixkv::types::{ClusterVersion, Order};
+use matrixkv::types::Order;
 use serde_json::Value;
 
 use super::teller::{End, Teller};
@@ -109,7 +109,7 @@ impl<G: Cluster> Teller<G> {
 
     /// The order of a new scan, and its first position.
     fn begin_scan(&self) -> (Order, Option<String>) {
-        if self.node % 2 == 1 && self.client.cluster.knobs().all_know(ClusterVersion::REVERSE_SCANS) {
+        if self.node % 2 == 1 {
             (Order::Descending, Some(END.to_owned()))
         } else {
             (Order::Ascending, Some(PREFIX.to_owned()))
@@ -150,7 +150,6 @@ impl<G: Cluster> Teller<G> {
         match answer.status {
             200 => serde_json::from_slice(&answer.body).map_err(|_| End::Wrong(words())),
             400..500 if path.contains("cut=") => Err(End::Refused(words())),
-            404 if !self.client.cluster.knobs().all_know(ClusterVersion::TRANSACTIONS) => Err(End::Refused(words())),
             _ => Err(End::Wrong(words())),
         }
     }

@@ -77,7 +77,7 @@ pub async fn ask_all(world: World, plan: Plan) {
         }
     };
     let listing = async {
-        while let Some(node) = lister.next_round(2, until).await.filter(|_| !world.may_tear_scans()) {
+        while let Some(node) = lister.next_round(2, until).await {
             if lister.rng.chance(0.3) {
                 lister.list_keys(node).await
             } else {

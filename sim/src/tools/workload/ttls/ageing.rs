@@ -22,8 +22,8 @@ const BETWEEN: &str = "ageing/split";
 const ROW_IDS_MAX: usize = 256;
 
 /// Runs as client `number` in a calm cluster. Fails with the answer that breaks a promise.
-pub async fn age<G: Cluster>(cluster: G, number: usize, has_buckets: bool) -> Result<(), String> {
-    let ids = if has_buckets { ROW_IDS_MAX + 10 } else { ROW_IDS_MAX };
+pub async fn age<G: Cluster>(cluster: G, number: usize) -> Result<(), String> {
+    let ids = ROW_IDS_MAX + 10;
     let mut client = Timeline { began: cluster.now(), client: Client::new(cluster, number), requests: 0 };
     let lease = format!("/kv/{LEASE}");
     client.demand(200, "PUT", &format!("{lease}?ttl=240s"), None, "lease").await?;

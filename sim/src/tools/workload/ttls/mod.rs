@@ -10,10 +10,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use matrixkv::{
-    probe::Area,
-    types::{ClusterVersion, Rng},
-};
+use matrixkv::{probe::Area, types::Rng};
 
 pub use self::outage::Outage;
 use super::{
@@ -55,12 +52,10 @@ impl Workload for Ttls {
         name: "TTLs",
         weight: 3,
         knobs: |knobs, rng| {
-            if knobs.has_redis() {
-                knobs.workloads.insert(Clients::Leases);
-                // Minutes are cheap where shards are few and quiet.
-                let is_cheap = knobs.shard_capacity > 1024 && knobs.quiet_after_ticks > 0 && knobs.shards <= 2;
-                knobs.set(Ttls { ages: is_cheap && rng.chance(0.6), ..knobs.get() });
-            }
+            knobs.workloads.insert(Clients::Leases);
+            // Minutes are cheap where shards are few and quiet.
+            let is_cheap = knobs.shard_capacity > 1024 && knobs.quiet_after_ticks > 0 && knobs.shards <= 2;
+            knobs.set(Ttls { ages: is_cheap && rng.chance(0.6), ..knobs.get() });
         },
         faults: &[
             "kill-leader",
@@ -122,8 +117,7 @@ impl Ttls {
             }
         }
         if self.ages {
-            let has_buckets = world.knobs().all_know(ClusterVersion::ID_BUCKETS);
-            match world.spawn(number, ageing::age(world.clone(), number, has_buckets)).await.unwrap_or_else(Err) {
+            match world.spawn(number, ageing::age(world.clone(), number)).await.unwrap_or_else(Err) {
                 Ok(()) => record.count("runs of twelve minutes", 1),
                 Err(why) => record.violation(Invariant::Answer, world.now(), why),
             }

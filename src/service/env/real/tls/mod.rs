@@ -366,7 +366,7 @@ fn server_config(
     config
 }
 
-/// A node of an older build would resume a session.
+/// A resumed session would skip the check of the certificate, which may have been replaced since.
 fn without_resumption(mut config: ClientConfig) -> Arc<ClientConfig> {
     config.resumption = Resumption::disabled();
     Arc::new(config)
