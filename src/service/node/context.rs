@@ -1,5 +1,5 @@
-//! What a node is, and how it reaches the world. All its tasks have this. State that tasks change belongs to one job,
-//! and a task gets a handle of it only if it needs one.
+//! The context that all tasks of a node share: identity, configuration, storage and network. Other mutable state
+//! belongs to a single feature, and only the tasks that need it get a handle.
 
 use std::{
     future::Future,
@@ -25,17 +25,17 @@ use crate::{
 pub(super) struct Context<E: Env> {
     pub env: E,
     pub config: Config,
-    /// The newest version that this build knows.
+    /// The newest cluster version that this build supports.
     pub build: ClusterVersion,
     pub identity: SharedIdentity,
-    /// The engine of the store, which has the node's own rows too.
+    /// The store's engine, which also holds the node's own metadata rows.
     pub engine: Engine,
     pub saved: Saved,
     pub admission: Mutex<Admission>,
     pub network: Restricted<E::Network>,
     pub router: Router<E>,
     pub metrics: Arc<Metrics>,
-    /// An error ends the node.
+    /// The channel for fatal errors. Sending an error makes the node exit.
     pub fatal: mpsc::Sender<NodeError>,
 }
 
@@ -52,12 +52,13 @@ impl<E: Env> Context<E> {
         lock(&self.admission)
     }
 
-    /// Shuts older builds out while a store of the address book may run one.
+    /// Updates whether the connection hello locks out unsupported builds. It does so while the address book lists a
+    /// store in use whose last known build is older than [`ClusterVersion::OLDEST`].
     pub fn update_hello(&self) {
         self.identity.shut_out_old_builds(migrate::must_shut_out_old_builds(self.address_book().stores.values()));
     }
 
-    /// Makes the address book durable with admission's present memory, if either has changed.
+    /// Persists the address book together with the current fencing state, if either has changed.
     pub async fn save_memory(&self) -> Result<(), EngineError> {
         let versions = self.admission().to_save();
         self.address_book().versions = versions.clone();
@@ -68,37 +69,38 @@ impl<E: Env> Context<E> {
         }
         let before = self.identity.batches();
         self.save_address_book().await?;
-        // Other nodes save each number that this one announces, so idle nodes would keep each other writing.
+        // Do not announce a batch that only recorded the peers' versions. Peers persist each batch number that this
+        // node announces, so idle nodes would keep each other writing.
         if book == (AddressBook { versions, ..saved }) {
             self.identity.hide_batch_after(before);
         }
         Ok(())
     }
 
-    /// Makes the address book durable.
+    /// Persists the address book.
     pub async fn save_address_book(&self) -> Result<(), EngineError> {
         self.saved
             .write(&self.env, &self.engine, Vec::new(), || (self.address_book().essence(), self.identity.get()))
             .await
     }
 
-    /// Runs `task`. Its error ends the node.
+    /// Spawns `task`. If the task fails, the node exits with its error.
     pub fn spawn(&self, name: &'static str, task: impl Future<Output = Result<(), NodeError>> + Send + 'static) {
         self.env.spawn(name, self.or_end(task));
     }
 
-    /// `task`, whose error ends the node.
+    /// Wraps `task` so that the node exits with its error if it fails.
     fn or_end<F: Future<Output = Result<(), NodeError>>>(&self, task: F) -> impl Future<Output = ()> + use<E, F> {
         let fatal = self.fatal.clone();
         async move {
             if let Err(error) = task.await {
-                // A full queue means that the node is ending already.
+                // A full queue means that the node is already exiting.
                 let _ = fatal.try_send(error);
             }
         }
     }
 
-    /// A watch over the turns of one driver.
+    /// Starts a watchdog that exits the node if a disk operation hangs. Returns the handle for registering operations.
     pub fn watched(&self, name: &'static str) -> Watch {
         let watch = Watch::default();
         let task = watch.clone().watch(self.env.clone(), self.config.limits.disk_stall_max);

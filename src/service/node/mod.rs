@@ -1,12 +1,13 @@
-//! A running node: the drivers of Store and Prophet, and the tasks around them. Time, disk and network meet here.
+//! A running node: the drivers of Store and Prophet, and the tasks around them. This module connects the state machines
+//! to the clock, the disk and the network.
 //!
 //! Invariants:
 //! - the new incarnation is durable before the node sends the first byte (by construction);
-//! - a message of another node reaches the store, Prophet or a waiting call only through [`inbound::admission`]
-//!   (test `strangers_are_refused_and_nothing_changes`);
-//! - a node that was called by a running cluster never founds another one (check R);
-//! - a disk that fails or hangs ends the node. Damage does not: see [`damage`] (test `a_read_that_hangs_is_noticed`,
-//!   check `stopped`).
+//! - a message from another node reaches the store, Prophet or a pending call only through [`inbound::admission`] (test
+//!   `strangers_are_refused_and_nothing_changes`);
+//! - a node that a running cluster has contacted never founds another cluster (check R);
+//! - the node exits if its disk fails or hangs, whereas corruption is handled by [`damage`] (test
+//!   `a_read_that_hangs_is_noticed`, check `stopped`).
 
 mod context;
 mod damage;
@@ -34,56 +35,57 @@ use crate::{
     wire::ProphetRefusal,
 };
 
-/// The options of a node.
+/// The options for starting a node with [`run`].
 #[derive(Clone, Debug)]
 pub struct NodeOptions {
-    /// Its configuration.
+    /// The node's configuration.
     pub config: Config,
     /// `--addr`: the address of the HTTP API.
     pub http_address: String,
-    /// The newest version of a cluster that it knows: [`ClusterVersion::BUILD`], or an older one in a simulation.
+    /// The newest cluster version that the node supports: [`ClusterVersion::BUILD`], or an older one in a simulation.
     pub build: ClusterVersion,
 }
 
-/// The reason why a node ended by itself.
+/// The reason why a node exited without being told to stop.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum NodeError {
-    /// It cannot start with this configuration. The text has the remedy.
+    /// The node cannot start with this configuration. The message includes the remedy.
     #[error("{0}")]
     Start(String),
     /// The disk failed.
     #[error("disk: {0}")]
     Disk(String),
-    /// A file cannot be read as it was written. No node ends with this: it becomes [`Self::Damaged`] or [`Self::Disk`].
+    /// A file is corrupt or unreadable. [`run`] never returns this variant, but converts it to [`Self::Damaged`] or
+    /// [`Self::Disk`].
     #[doc(hidden)]
     #[error("disk: {1}")]
     BadFile(ReadFault, BadRead),
-    /// The disk hangs: a turn did not end.
+    /// The disk hangs: a driver turn has not finished within the given time (`limits.disk-stall-max`).
     #[error("disk: a turn has not ended for {0:?} (limits.disk-stall-max)")]
     DiskStalled(std::time::Duration),
-    /// This node may not take part with this data folder.
+    /// The node must not participate with this data directory, for example because it is a stale copy.
     #[error("{0}")]
     Identity(String),
-    /// The store of this data folder was taken out of its cluster for good.
+    /// The store in this data directory was permanently removed from its cluster.
     #[error("{0}")]
     Dismissed(String),
-    /// A file is damaged, and other nodes have its data. The node is to be started again at once.
+    /// A file is corrupt, and other nodes have its data. The caller should restart the node immediately.
     #[error("disk: {why}")]
     Damaged {
-        /// The error that has shown it.
+        /// The message of the error that revealed the corruption.
         why: String,
-        /// Whether the next start sets the files aside, and returns as a new store.
+        /// Whether the files were abandoned, so that the next start quarantines them and rejoins as a new store.
         is_given_up: bool,
     },
 }
 
 impl NodeError {
-    /// Whether the store of this data folder was taken out of its cluster for good.
+    /// Returns whether the store in this data directory was permanently removed from its cluster.
     pub fn is_dismissal(&self) -> bool {
         matches!(self, NodeError::Dismissed(_))
     }
 
-    /// Prophet refuses this node's store.
+    /// Creates the error for a store whose registration or heartbeat Prophet has rejected.
     fn refused(cause: Option<ProphetRefusal>, why: &str) -> NodeError {
         let text = format!("Prophet refuses: {why}");
         if cause == Some(ProphetRefusal::StoreRemoved) { NodeError::Dismissed(text) } else { NodeError::Identity(text) }
@@ -99,7 +101,7 @@ impl From<EngineError> for NodeError {
         match error {
             EngineError::Format { .. } => NodeError::Start(error.to_string()),
             EngineError::BadFile(fault, why) => NodeError::BadFile(fault, why),
-            // A read error makes a value count as damaged too, so this proves nothing.
+            // A mere read error also marks a value as corrupt, so this error does not prove that its bytes are wrong.
             EngineError::DamagedValue(_) => NodeError::BadFile(
                 ReadFault::Unreadable,
                 BadRead { why: error.to_string(), is_zeroed: false, shard: None },
@@ -115,5 +117,5 @@ impl From<OldCluster> for NodeError {
     }
 }
 
-/// Stops a node when it is raised.
+/// A signal that shuts a node down gracefully when it is raised.
 pub type Stop = crate::env::Signal;

@@ -1,4 +1,4 @@
-//! Starts the tasks of a node in order, and stops them.
+//! Node startup and graceful shutdown: starts the node's tasks in order, and stops them.
 
 use std::{
     sync::{Arc, Mutex},
@@ -55,20 +55,20 @@ use crate::{
     watch::Issuer,
 };
 
-/// Requests of this node to itself that may wait.
+/// The capacity of the queue for requests that this node sends to itself.
 const LOCAL_CALLS: usize = 16_384;
-/// The time for leaderships to move when the node stops.
+/// The timeout for transferring leaderships during shutdown.
 const HAND_OVER: Duration = Duration::from_secs(2);
-/// The time for requests in flight when the node stops.
+/// The timeout for finishing in-flight client requests during shutdown.
 const DRAIN: Duration = port::GRACE.saturating_add(Duration::from_secs(1));
-/// The time for the last answers to other nodes, and for those nodes to close their connections.
+/// The shutdown timeout for sending the last responses to other nodes, and for those nodes to close their connections.
 const GOODBYE: Duration = Duration::from_secs(6);
 /// The interval at which a starting node is checked for readiness.
 const LOOK_WHETHER_READY: Duration = Duration::from_millis(100);
-/// The interval at which a stopping node is checked.
+/// The interval at which a stopping node retries and checks its leadership transfers.
 const POLL: Duration = Duration::from_millis(20);
 
-/// Runs a node until `stop` is raised, or until it must end.
+/// Runs a node until `stop` is raised or a fatal error occurs.
 pub async fn run<E: Env>(env: E, options: NodeOptions, stop: Stop) -> Result<(), NodeError> {
     let config = options.config.clone();
     run_to_end(env, options, stop).await.map_err(|error| refusal::warn_of_founding(&config, error))
@@ -84,14 +84,15 @@ async fn run_to_end<E: Env>(env: E, options: NodeOptions, stop: Stop) -> Result<
     let (context, disk_state) = (node.context.clone(), node.disk_state.clone());
     let (report_failure, failure) = oneshot::channel();
     let (report_end, mut ended) = mpsc::channel(1);
-    // A task of its own, since its calls may hang with the disk, and this task must then still end the node.
+    // The keeper gets its own task because its I/O may hang on a stalled disk, and this task must still be able to exit
+    // the node.
     let keeping = keeper.run(context.clone(), disk_state.clone(), failure);
     context.env.spawn("keep the data folder", async move { drop(report_end.try_send(keeping.await)) });
     tokio::select! {
         biased;
         Some(error) = failed.recv() => {
             copies::save_refusal(&context, &error).await;
-            // Damage takes a while to judge, in which the node still passes requests on.
+            // Deciding what to do about corruption takes a while. The node keeps forwarding requests in the meantime.
             let _ = report_failure.send(keeper::failure(&context, &disk_state, error)?);
             tokio::select! {
                 biased;
@@ -104,7 +105,7 @@ async fn run_to_end<E: Env>(env: E, options: NodeOptions, stop: Stop) -> Result<
             node.context.status().begin_shutdown();
             if !delay.is_zero() {
                 log::info!(?delay, "stopping after shutdown-delay; /ready fails from now on");
-                // A node that has failed serves no client.
+                // Cut the delay short on a fatal error, because a failed node serves no clients.
                 within(&node.context.env, delay, failed.recv()).await;
                 delayed.raise();
             }
@@ -115,14 +116,15 @@ async fn run_to_end<E: Env>(env: E, options: NodeOptions, stop: Stop) -> Result<
     }
 }
 
+/// The handles of a started node that are needed to supervise it and shut it down.
 struct Node<E: Env> {
     context: Arc<Context<E>>,
     store: StoreMailbox<E>,
     prophet: ProphetMailbox<E>,
     disk_state: Arc<DiskState>,
-    /// Gets a message when the API has answered its last request.
+    /// Receives a message once the client APIs have responded to their last request.
     served: mpsc::Receiver<()>,
-    /// Prophet's members and their leader, if this node is one of them.
+    /// Prophet's members and leader, if this node is a member.
     discovered: watch::Receiver<Discovery>,
     layer: Arc<Layer>,
 }
@@ -137,7 +139,8 @@ impl<E: Env> Node<E> {
         fatal: mpsc::Sender<NodeError>,
     ) -> Result<Node<E>, NodeError> {
         let NodeOptions { mut config, http_address, build } = options;
-        // A shortened list of peers must not take Prophet's majority away, so a member stays until it is removed.
+        // A member stays a member until it is explicitly removed. Otherwise shortening `peers` could cost Prophet its
+        // quorum.
         config.prophet.prophet_node |= matches!(folder.record.membership, Membership::Member(_));
         copies::skip_disowned(&env, &config, &mut folder).await?;
         let identity = folder.identity();
@@ -198,7 +201,7 @@ impl<E: Env> Node<E> {
             metrics,
             fatal,
         });
-        // Before any task runs: a scrub must not meet the page that the mark is about.
+        // Publish before any task runs, so that no scrub reads the corrupt page that the marker refers to.
         keeper.publish(&context, &disk_state);
         if let Some(users) = access.users() {
             context.env.observe(&Fact::UsersKnown { hash: User::hash_all(&users) });
@@ -326,7 +329,7 @@ impl<E: Env> Node<E> {
             };
             let leases = etcd::supervise(&front, &served_layer);
             join4(http::serve(front.clone(), api_port, &owner), redis, etcd, leases).await;
-            // The task that stops the node may have given up.
+            // The receiver is gone if the shutdown has timed out.
             let _ = done.send(()).await;
         });
         let scheme = if context.config.security.has_tls() { "https" } else { "http" };
@@ -335,13 +338,14 @@ impl<E: Env> Node<E> {
         Ok(Node { context, store, prophet, disk_state, served, discovered, layer })
     }
 
-    /// Transfers leaderships and answers the requests in flight. Data need no flush: all that was answered is durable.
+    /// Transfers leaderships and finishes in-flight requests. No flush is needed, because every acknowledged write is
+    /// already durable.
     async fn wind_down(&mut self) {
         log::info!("stopping");
         probe!(Upgrades, self.store.waiting() > 0, "a node shuts down gracefully while requests wait");
         let handed_over = async {
-            // A node that leads nothing gets the order too, so that it accepts no leadership. The order is repeated: a
-            // leader may find no follower that has answered lately, and a transfer may fail.
+            // Send the order even if this node leads nothing, so that it accepts no new leadership. Repeat it, because
+            // a leader may find no recently responsive follower, and a transfer may fail.
             loop {
                 self.prophet.send(prophet::Input::KeepHandingOver);
                 self.store.send(store::Input::KeepHandingOver);
@@ -352,14 +356,15 @@ impl<E: Env> Node<E> {
             }
         };
         within(&self.context.env, HAND_OVER, handed_over).await;
-        // The sequencers of etcd's keyspaces follow the leaderships, so those move first.
+        // The sequencers of the etcd keyspaces follow shard leadership, so hand them over only after the leaderships
+        // have moved.
         within(&self.context.env, DRAIN, join(self.served.recv(), self.layer.hand_over())).await;
         planted!(LeaveWithoutGoodbye, return);
         // Other nodes may not know yet that the leaderships have moved.
         within(&self.context.env, GOODBYE, self.context.network.leave()).await;
     }
 
-    /// Whether this node leads Prophet, and another member could.
+    /// Returns whether this node leads Prophet and another voter could take over.
     fn leads_prophet_with_others(&self) -> bool {
         let known = self.discovered.borrow();
         let has_successor = known.members.iter().any(|member| member.voter && member.id != known.leader);
@@ -367,8 +372,8 @@ impl<E: Env> Node<E> {
     }
 }
 
-/// Raises `may_start` when the node knows which nodes it calls, waits for no restore, and none of them takes its
-/// folder for an old copy.
+/// Runs the startup checks, and raises `may_start` once they pass: the node has decided which addresses it may dial, no
+/// restore is pending, and no peer has reported that the data directory is a stale copy.
 async fn clear_start<E: Env>(
     context: Arc<Context<E>>,
     folder: SharedFolder,
@@ -387,7 +392,7 @@ async fn clear_start<E: Env>(
         restore::wait(&context).await
     };
     if let Err(error) = prepared.await {
-        // Dropping it would let the store start before the node has ended.
+        // Dropping `may_start` would let the store start before the node has exited.
         std::mem::forget(may_start);
         return Err(error);
     }
@@ -395,7 +400,7 @@ async fn clear_start<E: Env>(
     Ok(())
 }
 
-/// Starts Prophet's client URL, and the survey that its leader makes.
+/// Starts the HTTP server at Prophet's client URL, and the health survey that runs while this node leads Prophet.
 async fn serve_discovery<E: Env>(
     context: &Arc<Context<E>>,
     discovered: &watch::Receiver<Discovery>,
@@ -413,7 +418,7 @@ async fn serve_discovery<E: Env>(
     Ok(())
 }
 
-/// Logs that the node is ready.
+/// Waits until the node is ready, then logs the startup time and the URL of the web console.
 async fn log_when_ready<E: Env>(env: E, router: Router<E>, console: String) {
     let began = env.now();
     let is_stray = || router.node().check_peers().is_some_and(|check| check.is_needed);
@@ -432,7 +437,7 @@ async fn open_if_set<E: Env>(env: &E, protocol: Protocol, address: Option<&str>)
     open(env, protocol, address).await.map(Some)
 }
 
-/// The URLs at which members of Prophet are looked for: on a member, its own.
+/// Returns the client URLs at which to discover Prophet's members. A member uses only its own URL.
 fn discovery_urls(config: &Config) -> Vec<String> {
     if config.prophet.prophet_node {
         vec![config.prophet.embed_etcd.advertise_client_urls.clone()]

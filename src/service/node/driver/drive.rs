@@ -1,8 +1,10 @@
-//! The driver of a state machine: it takes inputs, commits batches and sends messages. Store and Prophet each have one.
+//! The driver loop of a state machine: it receives inputs, commits batches and sends messages. Store and Prophet each
+//! have a driver.
 //!
-//! A batch with nothing but entries and applied rows is staged, and the store goes on while it is
-//! [synced](super::syncs). For all other batches the driver waits. It also waits for a sync that has taken a whole
-//! tick, so a node whose disk stalls falls silent, and others take over. Beside a flush a sync may take longer.
+//! A batch that contains only log entries and applied rows is *staged*: the store keeps working while the batch is
+//! [synced](super::syncs) in the background. The driver waits for the commit of all other batches. It also waits for a
+//! sync that has taken a whole tick, so a node with a stalled disk stops sending messages and other nodes take over. A
+//! sync that overlaps a flush is allowed to take longer.
 
 use std::{path::PathBuf, pin::pin, sync::Arc, time::Duration};
 
@@ -27,72 +29,77 @@ use crate::{
     types::{DiskFact, Fact, Instant, Steady},
 };
 
-/// Inputs in one turn. This limits its batch, and the delay of a tick.
+/// The maximum number of inputs per turn. This bounds the size of the batch, and how long a tick can be delayed.
 const INPUTS_PER_TURN: Threshold<usize> = threshold!("turn-inputs", 1024);
-/// Once its inputs have this many bytes a turn takes no more of them: its batch and messages hold several copies.
+/// The input bytes after which a turn accepts no more inputs. The turn's batch and messages hold several copies of
+/// these bytes.
 const BYTES_PER_TURN: Threshold<usize> = threshold!("turn-input-bytes", 4 << 20);
-/// A small journal lowers that, down to this.
+/// The lower bound for the per-turn byte limit, which shrinks below [`BYTES_PER_TURN`] if WAL segments are small.
 const BYTES_PER_TURN_MIN: usize = 128 << 10;
 
-/// Two readings of the clock are at most this many ticks apart for the machine. So a clock that jumps, or a process
-/// that was paused, does not make all peers look silent.
+/// The maximum number of ticks by which the state machine's time advances between two clock readings. Without this cap,
+/// a clock jump or a paused process would make all peers look unresponsive.
 const LEAP_TICKS_MAX: u32 = 10;
 
-/// A sync that queues behind the engine's own flush shows a busy disk, not a stalled one, and an election would only
-/// fail the writes in flight. So the driver goes on for this many ticks, in which its shards commit with the followers.
+/// The number of ticks for which the driver keeps running while a sync is queued behind the engine's own flush. Such a
+/// disk is busy rather than stalled, and an election would only fail the writes in flight. Meanwhile the shards commit
+/// with a quorum of followers.
 const SYNC_TICKS_BESIDE_FLUSH: u32 = 30;
 
-/// A state machine: Store or Prophet.
+/// A state machine that [`drive`] can run: Store or Prophet.
 pub(in crate::node) trait Driven: Send + 'static {
     type Input: Send + 'static;
     type Send: Send + 'static;
-    /// Whether it can go on while a batch is synced.
+    /// Whether the state machine can keep working while a batch is being synced.
     const MAY_STAGE: bool = false;
 
     fn tick() -> Self::Input;
-    /// The input that reports the disk's free space after a commit, if the machine has one.
+    /// Returns the input that reports free disk space after a commit, or `None` if the state machine has no such input.
     fn space(_: Space) -> Option<Self::Input> {
         None
     }
-    /// Whether the driver stops.
+    /// Returns whether the state machine has stopped permanently, which ends the driver loop.
     fn is_over(&self) -> bool {
         false
     }
-    /// Subtracts the time that the input has spent in the inbox, until `clock`, from its timeout.
+    /// Subtracts the time that the input has spent in the inbox, up to `clock`, from the input's timeout.
     fn deduct_wait(_: &mut Self::Input, _clock: Instant) {}
-    /// The wall clock shows `unix_time` at `now`. The machine's time has just left out a stall of this length.
+    /// Reports that the wall clock reads `unix_time` at `now`. `stall` is the length of a pause that was just excluded
+    /// from the state machine's time.
     fn set_clocks(&mut self, _now: Instant, _unix_time: Duration, _stall: Duration) {}
     fn step(&mut self, now: Instant, input: Self::Input);
     fn has_work(&self) -> bool;
     fn ready(&mut self, batch: &mut Batch) -> Result<Turn<Self::Send>, EngineError>;
     fn advance(&mut self) -> Vec<Self::Send>;
-    /// As [`Self::advance`], where the batch with this number is not durable yet.
+    /// Replaces [`Self::advance`] for a turn whose batch was staged under the number `batch` and is not durable yet.
     fn advance_staged(&mut self, _batch: u64) -> Vec<Self::Send> {
         unreachable!("its batches are not staged")
     }
-    /// All batches up to this one are durable.
+    /// Reports that all batches up to and including `batch` are durable.
     fn synced(&mut self, _batch: u64) {}
-    /// Pauses or resumes work that no client waits for, and that writes much. Says whether such work waits.
+    /// Pauses or resumes write-heavy background work that no client waits for. Returns whether any such work is held
+    /// back.
     fn pause_copying(&mut self, _is_paused: bool) -> bool {
         false
     }
-    /// Whether the next turn does a slice of that work, and clients use the machine.
+    /// Returns whether the next turn will do a slice of background copying while clients are using the state machine.
     fn copies_beside_clients(&self) -> bool {
         false
     }
-    /// Lets new writes wait, or go on. Gives the number of those that have waited, and go on now.
+    /// Throttles or releases new writes according to the flush lag. Returns the number of throttled writes that were
+    /// released.
     fn throttle_writes(&mut self, _now: Instant, _lag: FlushLag) -> usize {
         0
     }
-    /// Whether writes wait.
+    /// Returns whether any writes are held back by throttling.
     fn has_throttled_writes(&self) -> bool {
         false
     }
-    /// The bytes of its rows, if it counts them.
+    /// Returns the size of the live rows, or `None` if the state machine does not track it.
     fn live_bytes(&self) -> Option<Live> {
         None
     }
-    /// Its files have this slack, and the next flush may need so many free bytes.
+    /// Reports the reusable bytes inside the data files, and the free disk space in bytes that the next flush may need.
     fn set_slack(&mut self, _bytes: u64, _flush_bytes: u64) {}
 }
 
@@ -107,21 +114,21 @@ pub(in crate::node) struct Turn<S> {
 #[derive(Clone)]
 pub(in crate::node) struct DriverSetup {
     pub tick_interval: Duration,
-    /// The watchdog for turns that do not end.
+    /// The watchdog that detects turns which hang.
     pub watch: Watch,
-    /// Shows the rest of the node that the driver runs.
+    /// The time of the driver's last tick, which tells the rest of the node that the driver is alive.
     pub last_tick: LastTick,
-    /// The folder with the engine's file.
+    /// The directory that contains the engine's files.
     pub folder: PathBuf,
-    /// `limits.disk-reserve`.
+    /// The disk space in bytes to keep free (`limits.disk-reserve`).
     pub disk_reserve: u64,
-    /// The flush of the engine.
+    /// Runs the engine's flushes in the background.
     pub flush: Flusher,
-    /// The metrics of the node.
+    /// The node's metrics.
     pub metrics: Arc<Metrics>,
 }
 
-/// Drives `machine` until the inbox is closed or the machine is over, and returns it. `deliver` sends its messages;
+/// Drives `machine` until the inbox closes or the state machine stops, then returns it. `deliver` sends its messages;
 /// for the store that is `Outbox::deliver` in [`crate::node::store_tasks`].
 pub(in crate::node) async fn drive<E: Env, M: Driven>(
     env: E,
@@ -148,7 +155,7 @@ pub(in crate::node) async fn drive<E: Env, M: Driven>(
         pace,
         work: Work::default(),
     };
-    // The start may have left a full segment.
+    // Opening the engine may have left a full WAL segment to flush.
     driver.setup.flush.begin(&driver.env, &driver.engine);
     while !driver.machine.is_over() && driver.take_inputs(inbox).await {
         driver.work().await?;
@@ -166,20 +173,21 @@ struct Driver<E, M: Driven, D> {
     next_tick: Instant,
     /// The last tick at which the flusher was writing.
     last_flushing: Instant,
-    /// A sync that begins by this time has the entries that piled up while the one before waited for a flush.
+    /// The deadline for a sync to count as backlog: a sync that starts by then carries the entries that piled up while
+    /// the previous sync waited for a flush.
     backlog_begins_by: Instant,
-    /// The engine's state, if it is known. Other tasks commit only rows of [`Table::Meta`](crate::engine::Table::Meta),
-    /// which no machine reads.
+    /// A cached view of the engine, to reuse in the next turn. It stays valid because other tasks commit only rows of
+    /// [`Table::Meta`](crate::engine::Table::Meta), which no state machine reads.
     view: Option<View>,
     syncs: Syncs<M::Send>,
     pace: Pace,
-    /// The size of the next turn so far.
+    /// The inputs, bytes and scanned rows accumulated for the next turn.
     work: Work,
 }
 
 impl<E: Env, M: Driven, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
-    /// Gives the machine the inputs of one turn. Without work it waits for one, a tick, or the end of a sync. False if
-    /// the inbox is closed.
+    /// Feeds one turn's inputs to the state machine. If it has no work, waits for an input, a tick or a completed sync.
+    /// Returns `false` if the inbox is closed.
     async fn take_inputs(&mut self, inbox: &mut Inbox<M::Input>) -> bool {
         let (mut count, mut bytes) = (0, 0);
         let (clock, is_flush_behind) = (self.env.now(), self.engine.is_flush_behind());
@@ -193,7 +201,7 @@ impl<E: Env, M: Driven, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
         self.setup.metrics.throttled_writes(released as u64);
         let glance = self.machine.has_throttled_writes().then(|| clock + FLUSH_GLANCE);
         let end = pause.filter(|_| waits).into_iter().chain(glance).fold(self.next_tick, Instant::min);
-        // The entries and rows of a turn have to fit into a segment of the journal, beside those of the last ones.
+        // A turn's entries and rows must fit into a WAL segment, together with those of the preceding turns.
         let room = self.engine.segment_bytes() / if lag == FlushLag::None { 4 } else { 16 };
         let bytes_max = BYTES_PER_TURN.get().min(room.max(BYTES_PER_TURN_MIN));
         while count < INPUTS_PER_TURN.get() && bytes < bytes_max {
@@ -205,7 +213,7 @@ impl<E: Env, M: Driven, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
                     let (input, synced) = (pin!(inbox.recv()), pin!(self.syncs.ended()));
                     match within(&self.env, end.since(self.env.now()), select(input, synced)).await {
                         Some(Either::Left((next, _))) => {
-                            // More inputs are on their way, and share the turn.
+                            // Let other tasks queue their inputs first, so that they share this turn.
                             self.env.let_others_run().await;
                             next
                         }
@@ -215,7 +223,7 @@ impl<E: Env, M: Driven, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
             };
             let Some((mut input, length)) = next else { return false };
             (count, bytes) = (count + 1, bytes + length);
-            // Each input has a time of its own: the TTL of a key must not begin before its request came.
+            // Read the clock for each input, because a key's TTL must not start before its request arrived.
             let clock = self.env.now();
             M::deduct_wait(&mut input, clock);
             let now = self.machine_time(clock);
@@ -226,15 +234,16 @@ impl<E: Env, M: Driven, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
         true
     }
 
-    /// The machine's time when the monotonic clock shows `clock`. It leaves out most of a stall, which the machine
-    /// learns of separately, since TTLs must count it.
+    /// Converts the monotonic `clock` to the state machine's time, which excludes most of a stall. The stall is
+    /// reported to the state machine separately, because TTLs must count it.
     fn machine_time(&mut self, clock: Instant) -> Instant {
         let (now, stall) = self.steady.at(clock);
         self.machine.set_clocks(now, self.env.unix_time(), stall);
         now
     }
 
-    /// All that is due after the inputs.
+    /// Does the work that is due after the inputs: handles a completed sync, ticks, runs a turn and starts the next
+    /// sync.
     async fn work(&mut self) -> Result<(), EngineError> {
         let is_tick = self.env.now() >= self.next_tick;
         if is_tick && self.is_sync_overdue() {
@@ -261,20 +270,20 @@ impl<E: Env, M: Driven, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
         self.syncs.begin(&self.env, &self.engine, &self.setup.folder, is_tick);
         poll_immediate(self.syncs.ended()).await;
         if has_work {
-            // Long work comes in slices, and other tasks of this thread run between them.
+            // Long-running work is split into slices. Yield between them, so that other tasks on this thread can run.
             tokio::task::yield_now().await;
         }
         Ok(())
     }
 
-    /// At a tick: whether the sync under way has taken so long that the disk may have stalled.
+    /// Returns whether the sync in flight has taken so long that the disk may have stalled. Called once per tick.
     fn is_sync_overdue(&mut self) -> bool {
         let (now, tick) = (self.env.now(), self.setup.tick_interval);
         if self.setup.flush.is_writing() {
             self.last_flushing = now;
         }
         let Some(began) = self.syncs.began().filter(|began| now.since(*began) >= tick) else { return false };
-        // The flush may have ended since, with this sync still queued behind its last part.
+        // The flush may have finished by now, while this sync is still queued behind its last write.
         let waits_for_flush = self.last_flushing >= began;
         if waits_for_flush {
             self.backlog_begins_by = now + tick;
@@ -292,7 +301,7 @@ impl<E: Env, M: Driven, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
         self.setup.last_tick.set(clock);
         // An old view would keep the engine from reusing freed pages.
         self.view = None;
-        // The flush may have failed, and there may be no commit that would notice it.
+        // Check for a failed flush, since an idle store has no commit that would notice the error.
         self.engine.check().inspect_err(|error| self.failed(error))?;
         let now = self.machine_time(clock);
         self.machine.step(now, M::tick());
@@ -303,7 +312,7 @@ impl<E: Env, M: Driven, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
     }
 
     async fn turn(&mut self) -> Result<(), EngineError> {
-        // The machine reads rows on this thread, where a disk can hang as well as in a commit.
+        // The state machine reads rows on this thread, and a read can hang on the disk just like a commit.
         let watch = self.setup.watch.clone();
         let _underway = watch.begin();
         let mut batch = Batch::new(self.view.take().unwrap_or_else(|| self.engine.view()));
@@ -311,7 +320,8 @@ impl<E: Env, M: Driven, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
         let Turn { send_before_commit, send_after_commit, mut facts } = self.machine.ready(&mut batch)?;
         self.work.rows_scanned += rows_scanned() - scanned_before;
         self.work.bytes += batch.bytes();
-        // The checks take the time of a fact for that of its step, so no time may pass before these.
+        // Report early trace events before any time passes, because the simulator's checks treat an event's time as the
+        // time of its step.
         facts.extract_if(.., |fact| fact.is_early()).for_each(|fact| self.env.observe(&fact));
         let work = std::mem::take(&mut self.work);
         self.env.compute(work).await;
@@ -330,7 +340,7 @@ impl<E: Env, M: Driven, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
             self.setup.flush.begin(&self.env, &self.engine);
             self.report(&Fact::Disk(DiskFact::Committed { bytes }));
         }
-        // New entries count as durable only when the engine did sync, whatever the machine believes.
+        // Report new entries as durable only if the engine really synced, regardless of what the state machine assumes.
         let is_new = |fact: &mut Fact| matches!(fact, Fact::Logged { is_new: true, .. });
         let is_synced = staged.is_none() && self.engine.last_durable() > durable;
         let unsynced: Vec<_> = facts.extract_if(.., |fact| !is_synced && is_new(fact)).collect();
@@ -352,14 +362,14 @@ impl<E: Env, M: Driven, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
         self.take_space(space).await
     }
 
-    /// A sync has ended.
+    /// Handles a completed sync: sends the messages that waited for it, and notifies the state machine.
     fn release(&mut self) {
         self.send_held();
         self.machine.synced(self.syncs.durable);
     }
 
     fn send_held(&mut self) {
-        // Together they share envelopes.
+        // Deliver all released messages in one call, so that they can share envelopes.
         let mut all = Vec::new();
         while let Some(Held { batch, sends, facts }) = self.syncs.release() {
             invariant!(batch <= self.engine.last_durable(), "messages leave before batch {batch} is durable");
@@ -390,15 +400,15 @@ impl<E: Env, M: Driven, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
         Ok(space)
     }
 
-    /// Gives the machine the disk's free space after a write.
+    /// Reports the free disk space after a write to the state machine, and starts an early flush if space is low.
     async fn take_space(&mut self, space: Option<Space>) -> Result<(), EngineError> {
         let Some(space) = space else { return Ok(()) };
         if let Some(input) = M::space(space) {
             let now = self.machine_time(self.env.now());
             self.machine.step(now, input);
         }
-        // While the disk is short, rows are flushed early, because redb reuses the pages of deleted rows only after a
-        // flush. Below half of the reserve the store refuses deletions too, so a flush would only use up pages.
+        // Flush early while disk space is low, because redb reuses the pages of deleted rows only after a flush. Below
+        // half of the reserve the store rejects deletions too, so a flush would only use up pages.
         let reserve = self.setup.disk_reserve;
         if (reserve / 2..reserve).contains(&space.available) && !self.engine.must_flush() {
             let (engine, _underway) = (self.engine.clone(), self.setup.watch.begin());
@@ -423,7 +433,7 @@ impl<E: Env, M: Driven, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
     }
 }
 
-/// The time that a sound CPU needs at most for `work`.
+/// Returns an upper bound on the time that a healthy CPU needs for `work`.
 fn time_for(work: &Work) -> Duration {
     Duration::from_nanos(work.inputs * 50_000 + work.rows_scanned * 5_000 + work.bytes * 10)
 }
@@ -439,7 +449,7 @@ mod tests {
     use super::*;
     use crate::{env::real::RealEnv, node::driver::inboxes::inbox};
 
-    /// A machine that reads a row which does not come until the test releases it.
+    /// A state machine whose `ready` blocks, like a hung disk read, until the test releases it.
     struct Hangs(Receiver<()>);
 
     impl Driven for Hangs {

@@ -1,5 +1,5 @@
-//! Writes full segments of an engine's journal to its files, and gives the space of deleted rows back, beside the
-//! commits.
+//! Background work on an engine, concurrent with its commits: flushes full WAL segments to the data files, and reclaims
+//! the space of deleted rows.
 
 use std::{
     path::{Path, PathBuf},
@@ -15,21 +15,21 @@ use crate::{
     types::{DiskFact, Fact, Instant},
 };
 
-/// A flush that is ahead of the commits pauses for twice the time of its last part, within these limits. That leaves
-/// disk and CPU to requests.
+/// The bounds for the pause between two parts of a flush. A flush that is ahead of the commits pauses for twice the
+/// duration of its last part, to leave disk and CPU to requests.
 const PAUSE_MIN: Duration = Duration::from_millis(25);
 const PAUSE_MAX: Duration = Duration::from_millis(250);
 
-/// The time between two looks for space to give back.
+/// The interval between two checks for reclaimable space.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// Begins the flushes of one engine. Its clones run one flush at a time.
+/// Starts the background flushes of one engine. All clones share their state, so only one flush runs at a time.
 #[derive(Clone)]
 pub(in crate::node) struct Flusher {
-    /// The name of its file.
+    /// The name of the engine's data file.
     pub file: &'static str,
     path: PathBuf,
-    /// `limits.disk-reserve`.
+    /// The disk space in bytes to keep free (`limits.disk-reserve`).
     reserve: u64,
     state: Arc<Mutex<State>>,
     last_look: Instant,
@@ -37,12 +37,13 @@ pub(in crate::node) struct Flusher {
 
 struct State {
     is_under_way: bool,
-    /// Whether the task is in a step that writes much.
+    /// Whether the background task is in a write-heavy step: flushing or shrinking.
     is_writing: bool,
     reclaimer: Reclaimer,
-    /// The live rows for the look that is due, if the machine counts them.
+    /// A pending check for reclaimable space. The inner value is the size of the live rows, if the state machine tracks
+    /// it.
     look: Option<Option<Live>>,
-    /// The result of the last look, until the driver takes it.
+    /// The reusable bytes in the files as of the last check, until the driver takes the value.
     slack: Option<u64>,
     shrinking: Option<Shrinking>,
 }
@@ -61,7 +62,7 @@ fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
 }
 
 impl Flusher {
-    /// For the engine with this file, before its first flush.
+    /// Creates the flusher for the engine whose data file is `file` in `folder`.
     pub fn new(folder: &Path, file: &'static str, limits: &Limits) -> Flusher {
         let reclaimer = Reclaimer::new(limits.file_slack_max, limits.disk_reserve);
         let state =
@@ -75,19 +76,20 @@ impl Flusher {
         }
     }
 
-    /// Begins a flush, if there is something to write and no other flush is under way.
+    /// Starts a flush if there is something to write and the background task is not already running.
     pub fn begin<E: Env>(&self, env: &E, engine: &Engine) {
         if engine.must_flush() {
             self.spawn(env, engine);
         }
     }
 
-    /// Whether a flush or a shrinking of the files is under way.
+    /// Returns whether a flush or a shrinking of the files is in progress.
     pub fn is_writing(&self) -> bool {
         lock(&self.state).is_writing
     }
 
-    /// At a tick: measures the slack of the files now and then, and gives space back. Gives each new figure once.
+    /// Periodically measures the slack (reusable bytes) in the files, and starts reclaiming space. Called on every
+    /// tick. Returns each new measurement once.
     pub fn look<E: Env>(&mut self, env: &E, engine: &Engine, live: Option<Live>) -> Option<u64> {
         let mut state = lock(&self.state);
         if env.now().since(self.last_look) >= LOOK_EVERY {
@@ -115,20 +117,20 @@ impl Flusher {
         };
         env.spawn("flush", async move {
             buggify!(E, Engine, "flush-late");
-            // The driver notices an error.
+            // The engine records any error, and the driver picks it up from there.
             let _ = work.run().await;
             lock(&work.state).is_under_way = false;
         });
     }
 }
 
-/// The task of a [`Flusher`].
+/// The background task of a [`Flusher`].
 struct Work<E> {
     env: E,
     engine: Engine,
     file: &'static str,
     path: PathBuf,
-    /// `limits.disk-reserve`.
+    /// The disk space in bytes to keep free (`limits.disk-reserve`).
     reserve: u64,
     state: Arc<Mutex<State>>,
 }
@@ -142,7 +144,7 @@ impl<E: Env> Work<E> {
                 state.is_writing = state.look.is_none() && (engine.must_flush() || state.shrinking.is_some());
                 (state.look.take(), state.shrinking, state.reclaimer)
             };
-            // The look comes first, since a busy engine always has something to flush.
+            // Measure the slack first, because a busy engine always has something to flush and would starve the check.
             if let Some(live) = look {
                 let look =
                     move || engine.look_for_slack(&mut reclaimer, &disk, &path, live).map(|found| (found, reclaimer));
@@ -170,7 +172,7 @@ impl<E: Env> Work<E> {
         }
     }
 
-    /// Whether the disk has space for work that can wait.
+    /// Returns whether the disk has space above the reserve, which deferrable work requires.
     fn has_space(&self) -> bool {
         let folder = self.path.parent().expect("an engine lives in a folder");
         self.env.disk().space(folder).is_ok_and(|space| space.available > self.reserve)

@@ -1,5 +1,5 @@
-//! The inboxes of a node's state machines, limited in messages and in bytes. The requests of clients have a lane of
-//! their own, so raft's messages neither wait behind them nor are dropped for them.
+//! The inboxes of a node's state machines, bounded in messages and in bytes. Client requests have their own lane, so
+//! raft messages are neither delayed nor dropped because of them.
 
 use std::{future::poll_fn, sync::Arc, task::Poll};
 
@@ -7,12 +7,12 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use crate::budget::semaphore;
 
-/// One in so many inputs is a request if there is one, so that a flood of other inputs starves no client.
+/// Every n-th input is taken from the request lane if possible, so that a flood of other inputs cannot starve clients.
 const REQUEST_EVERY: u32 = 4;
-/// A request is short if it has at most this part of the inbox's bytes.
+/// A request counts as small if its size is at most the inbox's byte limit divided by this number.
 const SHORT_PART: usize = 1024;
 
-/// An input that waits, with a permit for each of its bytes.
+/// A queued input, with one permit for each of its bytes.
 type Waiting<I> = (I, OwnedSemaphorePermit);
 
 /// The sending side of an inbox.
@@ -30,7 +30,7 @@ pub(in crate::node) struct Inbox<I> {
     taken: u32,
 }
 
-/// An inbox for so many inputs in each lane, which take so many bytes together.
+/// Creates an inbox that holds up to `inputs_max` inputs per lane, and up to `bytes_max` bytes in both lanes together.
 pub(super) fn inbox<I>(inputs_max: usize, bytes_max: usize) -> (Sender<I>, Inbox<I>) {
     let bytes_max = bytes_max.min(u32::MAX as usize);
     let ((queue, queued), (requests, requested)) = (mpsc::channel(inputs_max), mpsc::channel(inputs_max));
@@ -39,23 +39,25 @@ pub(super) fn inbox<I>(inputs_max: usize, bytes_max: usize) -> (Sender<I>, Inbox
 }
 
 impl<I> Sender<I> {
-    /// Puts an input of `bytes` into the inbox; false if that is full. An input that is longer than the limit passes
-    /// if no other waits.
+    /// Queues an input of `bytes` bytes. Returns `false` if the inbox is full. An input that exceeds the byte limit is
+    /// accepted if no other bytes are queued.
     pub fn send(&self, bytes: usize, input: I) -> bool {
         self.put(&self.queue, bytes, input)
     }
 
-    /// As [`Self::send`]. A long request leaves half of the bytes to others, and a short one a quarter.
+    /// Queues a client request, or returns `false` if there is no room. A large request must leave half of the byte
+    /// limit free for other inputs, and a small one a quarter.
     pub fn send_request(&self, bytes: usize, input: I) -> bool {
         let spared = if bytes > self.bytes_max / SHORT_PART { self.bytes_max / 2 } else { self.bytes_max / 4 };
         let fits = self.memory.available_permits() >= (bytes + spared).min(self.bytes_max);
         fits && self.put(&self.requests, bytes, input)
     }
 
-    /// Puts an input into the inbox as soon as there is a place. Its sender has counted its bytes.
+    /// Queues an input, waiting for a free slot if necessary. The input is not charged against the byte limit, because
+    /// its sender has already accounted for it.
     pub async fn send_surely(&self, input: I) {
         let no_bytes = self.memory.clone().try_acquire_many_owned(0).expect("the semaphore is never closed");
-        // The inbox is closed if the machine has stopped.
+        // Sending fails only if the state machine has stopped.
         let _ = self.queue.send((input, no_bytes)).await;
     }
 
@@ -70,7 +72,7 @@ impl<I> Sender<I> {
 }
 
 impl<I> Inbox<I> {
-    /// The next input with its bytes; `None` once the sender is gone.
+    /// Waits for the next input, and returns it with its size in bytes. Returns `None` once the sender is dropped.
     pub async fn recv(&mut self) -> Option<(I, usize)> {
         let next = poll_fn(|context| match self.queue.poll_recv(context) {
             Poll::Pending => self.requests.poll_recv(context),
@@ -79,13 +81,13 @@ impl<I> Inbox<I> {
         next.await.map(|(input, permit)| (input, permit.num_permits()))
     }
 
-    /// Refuses further inputs. Those that wait can still be taken.
+    /// Rejects further inputs. Inputs that are already queued can still be received.
     pub fn close(&mut self) {
         self.queue.close();
         self.requests.close();
     }
 
-    /// The next input with its bytes, if there is one now.
+    /// Returns the next input with its size in bytes, without waiting.
     pub fn try_recv(&mut self) -> Result<(I, usize), mpsc::error::TryRecvError> {
         let [first, second] = match self.taken.wrapping_add(1).is_multiple_of(REQUEST_EVERY) {
             true => [&mut self.requests, &mut self.queue],

@@ -1,4 +1,4 @@
-//! The way into a state machine and back: its inbox, and the senders of the requests that wait in it.
+//! The request path into a state machine and back: its inbox, and the reply destinations of its pending requests.
 
 use std::{
     collections::BTreeMap,
@@ -21,20 +21,21 @@ use crate::{
     wire::{Body, Response},
 };
 
-/// The sender of a request.
+/// Where to send the response to a request: to another node, or to a local caller.
 pub(in crate::node) enum ReplyTo {
     Remote(Via, CallId),
     Local(oneshot::Sender<Response>),
 }
 
-/// It is opened once the store is registered.
+/// The store's mailbox, which is opened once the store has registered with Prophet.
 pub(in crate::node) type StoreMailbox<E> = Arc<Mailbox<E, store::Input>>;
-/// It is opened only on a Prophet node.
+/// Prophet's mailbox, which is opened only on a Prophet node.
 pub(in crate::node) type ProphetMailbox<E> = Arc<Mailbox<E, prophet::Input>>;
 
+/// Queues inputs of type `I` for a state machine, and routes its responses back to the requesters.
 pub(in crate::node) struct Mailbox<E: Env, I> {
     sender: OnceLock<Sender<I>>,
-    /// The senders of waiting requests, by ticket. The state machines limit their number.
+    /// The reply destinations of pending requests, by ticket. The state machines bound their number.
     tickets: Mutex<BTreeMap<u64, ReplyTo>>,
     next_ticket: AtomicU64,
     network: Restricted<E::Network>,
@@ -52,7 +53,7 @@ impl<E: Env, I: 'static> Mailbox<E, I> {
         mailbox
     }
 
-    /// Gives the inbox for the state machine's driver. Until then all inputs are refused.
+    /// Creates the inbox, and returns its receiving side for the driver. All inputs are rejected until this is called.
     pub fn open(&self, config: &Config) -> Inbox<I> {
         let (sender, inbox) = inbox(config.limits.inbox_messages_max, config.limits.inbox_bytes_max());
         assert!(self.sender.set(sender).is_ok(), "a state machine is started once");
@@ -63,17 +64,17 @@ impl<E: Env, I: 'static> Mailbox<E, I> {
         self.sender.get().is_some()
     }
 
-    /// Whether the state machine runs, or is about to.
+    /// Returns whether the state machine is running or about to start.
     pub fn is_open(&self) -> bool {
         self.sender.get().is_some_and(|sender| !sender.is_closed())
     }
 
-    /// The number of requests that wait for their answers.
+    /// Returns the number of requests that are waiting for a response.
     pub fn waiting(&self) -> usize {
         self.tickets.lock().expect("no holder panics").len()
     }
 
-    /// A ticket for a request. It must be answered, also if the inbox refuses the request.
+    /// Issues a ticket for a request. Every ticket must get a response, even if the inbox rejects the request.
     pub fn issue(&self, reply_to: ReplyTo) -> u64 {
         let ticket = self.next_ticket.fetch_add(1, Ordering::Relaxed);
         self.tickets.lock().expect("no holder panics").insert(ticket, reply_to);
@@ -85,7 +86,7 @@ impl<E: Env, I: 'static> Mailbox<E, I> {
         invariant!(waiting.is_some(), "a request gets a second answer: {:.200}", format!("{response:?}"));
         match waiting {
             Some(ReplyTo::Remote(via, call)) => self.network.reply(&via, Body::Response { call, response }),
-            // The sender may have gone away.
+            // The requester may have stopped waiting.
             Some(ReplyTo::Local(reply)) => drop(reply.send(response)),
             None => {}
         }
@@ -93,7 +94,7 @@ impl<E: Env, I: 'static> Mailbox<E, I> {
 }
 
 impl<E: Env> Mailbox<E, store::Input> {
-    /// False if there is no store yet, or its inbox is full.
+    /// Queues `input` for the store. Returns `false` if the store has not started or its inbox is full.
     pub fn send(&self, input: store::Input) -> bool {
         self.sender.get().is_some_and(|sender| match input {
             store::Input::Request { .. } => sender.send_request(input.bytes(), input),
@@ -101,7 +102,7 @@ impl<E: Env> Mailbox<E, store::Input> {
         })
     }
 
-    /// For an input that the store waits for, and that must not be lost.
+    /// Queues an input that the store is waiting for and that must not be lost. Waits if the inbox is full.
     pub async fn send_surely(&self, input: store::Input) {
         if let Some(sender) = self.sender.get() {
             sender.send_surely(input).await;
@@ -110,7 +111,7 @@ impl<E: Env> Mailbox<E, store::Input> {
 }
 
 impl<E: Env> Mailbox<E, prophet::Input> {
-    /// False if this node is no member of Prophet, or its inbox is full.
+    /// Queues `input` for Prophet. Returns `false` if this node is not a member or the inbox is full.
     pub fn send(&self, input: prophet::Input) -> bool {
         self.sender.get().is_some_and(|sender| sender.send(input.bytes(), input))
     }

@@ -1,4 +1,4 @@
-//! Connects a state machine to time, disk and network. Store and Prophet each have a driver.
+//! Connects a state machine to the clock, the disk and the network. Store and Prophet each have a driver.
 
 pub(super) mod drive;
 pub(super) mod flusher;

@@ -1,15 +1,16 @@
-//! The pace of work that no client waits for: incoming snapshots, and the removal of garbage. At full speed each
-//! request would wait behind a slice of it, on each node that it passes.
+//! Paces background work that no client waits for: incoming snapshots and garbage removal. At full speed, every request
+//! would wait behind a slice of that work on each node that it passes through.
 
 use std::time::Duration;
 
 use crate::types::Instant;
 
-/// Beside clients, a slice is followed by a rest of so many times its length.
+/// The length of the pause after a slice of background work, as a multiple of the slice's duration. Applies only while
+/// clients are active.
 const RESTS_PER_SLICE: u32 = 4;
-/// No rest is longer, so that a busy store or a slow disk still gets its replicas.
+/// The maximum pause after a slice of background work, so that a busy store or a slow disk still receives its replicas.
 const REST_MAX: Duration = Duration::from_millis(50);
-/// The time between two looks at a flush that the work, or a client's write, waits for.
+/// The interval for rechecking a lagging flush while background work or client writes are waiting for it.
 pub(super) const FLUSH_GLANCE: Duration = Duration::from_millis(10);
 
 #[derive(Default)]
@@ -18,12 +19,14 @@ pub(super) struct Pace {
 }
 
 impl Pace {
-    /// A turn with a slice has taken this time, while clients use the store.
+    /// Schedules a pause after a turn that did a slice of background work from `began` to `ended` while clients were
+    /// active.
     pub fn rest_after(&mut self, began: Instant, ended: Instant) {
         self.rests_until = ended + (ended.since(began) * RESTS_PER_SLICE).min(REST_MAX);
     }
 
-    /// If the work pauses: the time to ask again. It could fill the journal faster than that is flushed.
+    /// Returns the time to check again if background work must pause, or `None` if it may run. The work also pauses
+    /// while the flush is behind, because it could fill the WAL faster than the flush drains it.
     pub fn pauses_until(&self, now: Instant, is_flush_behind: bool) -> Option<Instant> {
         is_flush_behind.then(|| now + FLUSH_GLANCE).or((now < self.rests_until).then_some(self.rests_until))
     }

@@ -1,7 +1,7 @@
-//! Syncs the staged batches of a driver beside its turns, and holds back what depends on them.
+//! Syncs a driver's staged batches in the background, and holds back the messages that depend on them.
 //!
-//! Invariant: a message that must follow a commit leaves when all batches before it that need a sync have had one
-//! (asserted in `driver/drive.rs`, check D).
+//! Invariant: a message that must follow a commit is sent only after all earlier batches that need a sync have been
+//! synced (asserted in `driver/drive.rs`, check D).
 
 use std::{collections::VecDeque, future::pending, path::Path};
 
@@ -14,10 +14,10 @@ use crate::{
     types::{Fact, Instant},
 };
 
-/// The result of a sync: the disk's free space afterwards.
+/// The result of a sync, with the free disk space measured afterwards.
 pub(super) type Synced = Result<Option<Space>, EngineError>;
 
-/// The output of a turn that waits for a batch.
+/// The output of a turn, held back until `batch` is durable.
 pub(super) struct Held<S> {
     pub batch: u64,
     pub sends: Vec<S>,
@@ -27,15 +27,15 @@ pub(super) struct Held<S> {
 struct UnderWay {
     work: BoxFuture<'static, Synced>,
     began: Instant,
-    /// The batch that it makes durable at least.
+    /// The last batch that this sync is guaranteed to make durable.
     covers: u64,
 }
 
-/// The syncs of one driver.
+/// A driver's background syncs, and the output that waits for them. At most one sync is in flight.
 pub(super) struct Syncs<S> {
     /// The last staged batch that needs a sync.
     needed: u64,
-    /// The last batch that has had one.
+    /// The last batch that has been synced.
     pub durable: u64,
     under_way: Option<UnderWay>,
     ended: Option<(Synced, Instant)>,
@@ -47,17 +47,18 @@ impl<S> Syncs<S> {
         Syncs { needed: 0, durable: 0, under_way: None, ended: None, held: VecDeque::new() }
     }
 
-    /// This staged batch needs a sync.
+    /// Records that the staged `batch` needs a sync.
     pub fn need(&mut self, batch: u64) {
         self.needed = batch;
     }
 
-    /// A commit has synced all batches.
+    /// Records that a synchronous commit has made all staged batches durable.
     pub fn committed(&mut self) {
         self.durable = self.durable.max(self.needed);
     }
 
-    /// Begins a sync if one is needed and none is under way. With `writes_all`, batches that need none are written too.
+    /// Starts a sync if one is needed and none is in flight. With `writes_all`, staged batches that need no sync are
+    /// written out as well.
     pub fn begin<E: Env>(&mut self, env: &E, engine: &Engine, folder: &Path, writes_all: bool) {
         let must_sync = self.needed > self.durable;
         if self.under_way.is_some() || self.ended.is_some() || !(must_sync || writes_all && engine.has_staged()) {
@@ -68,12 +69,12 @@ impl<S> Syncs<S> {
         self.under_way = Some(UnderWay { work: Box::pin(work), began: env.now(), covers: self.needed });
     }
 
-    /// The beginning of the sync under way.
+    /// Returns the start time of the sync in flight, if there is one.
     pub fn began(&self) -> Option<Instant> {
         self.under_way.as_ref().map(|sync| sync.began)
     }
 
-    /// Resolves when a sync has ended, and never without one. It may be dropped at any time.
+    /// Resolves when a sync has completed, and never resolves if there is no sync. Cancel-safe.
     pub async fn ended(&mut self) {
         match &mut self.under_way {
             Some(UnderWay { work, began, covers }) => {
@@ -87,22 +88,22 @@ impl<S> Syncs<S> {
         }
     }
 
-    /// The result of the sync that has ended, with its beginning.
+    /// Takes the result and the start time of the completed sync, if there is one.
     pub fn take_ended(&mut self, engine: &Engine) -> Option<(Synced, Instant)> {
         let ended = self.ended.take()?;
-        // It has covered the batches that were staged while it waited for its thread.
+        // The sync has also covered the batches that were staged while it waited for a thread.
         self.durable = self.durable.max(engine.last_durable());
         Some(ended)
     }
 
-    /// Holds this output of the last turn back.
+    /// Holds the last turn's messages and trace events until every batch that needs a sync so far is durable.
     pub fn hold(&mut self, sends: Vec<S>, facts: Vec<Fact>) {
         if !sends.is_empty() || !facts.is_empty() {
             self.held.push_back(Held { batch: self.needed, sends, facts });
         }
     }
 
-    /// The next output that may leave.
+    /// Returns the oldest held output if its batch is durable.
     pub fn release(&mut self) -> Option<Held<S>> {
         planted!(AcknowledgeBeforeSync, return self.held.pop_front());
         self.held.pop_front_if(|held| held.batch <= self.durable)

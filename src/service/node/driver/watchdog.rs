@@ -1,9 +1,9 @@
-//! Detects a disk that hangs. A driver that reads or commits can do nothing else, and the system call cannot be
-//! cancelled. So a task on a thread of its own checks whether a turn has been running for too long, and ends the node.
-//! Its connections close, and other stores take over its leaderships.
+//! Detects a hung disk. A driver can do nothing else while it reads or commits, and the system call cannot be
+//! cancelled. So a task on a separate thread checks whether a turn has been running for too long, and exits the node if
+//! so. That closes the node's connections, and other stores take over its leaderships.
 //!
-//! It counts its own checks instead of time, so that a process that stood still (a suspended machine, a paused
-//! container) does not blame its disk.
+//! The watchdog counts its own checks instead of elapsed time, so that a paused process (a suspended machine, a paused
+//! container) is not mistaken for a hung disk.
 
 use std::{
     sync::{
@@ -15,10 +15,10 @@ use std::{
 
 use crate::{env::Env, node::NodeError};
 
-/// Checks within the longest time that a turn may take. A hanging disk is noticed at most one check late.
+/// The number of checks per stall timeout. A hung disk is detected at most one check late.
 const LOOKS: u32 = 8;
 
-/// The turns of one driver. Cheap to clone; all clones share one state.
+/// Tracks the running turns or reads of one task, to detect one that hangs. Cheap to clone; all clones share one state.
 #[derive(Clone, Debug, Default)]
 pub(in crate::node) struct Watch(Arc<Turns>);
 
@@ -28,24 +28,25 @@ struct Turns {
     ended: AtomicU64,
 }
 
-/// A running turn, until it is dropped.
+/// A guard that marks a turn as running until it is dropped.
 pub(in crate::node) struct Underway<'a>(&'a Turns);
 
 impl Watch {
-    /// A turn begins.
+    /// Marks the start of a turn, which lasts until the returned guard is dropped.
     pub fn begin(&self) -> Underway<'_> {
         self.0.begun.fetch_add(1, Ordering::Relaxed);
         Underway(&self.0)
     }
 
-    /// While a turn runs: the number of those that have ended. Scans run side by side, and count as one that hangs
-    /// while none of them ends.
+    /// Returns the number of finished turns if any turn is running, and `None` otherwise. Concurrent scans count as a
+    /// single hung turn for as long as none of them finishes.
     fn underway(&self) -> Option<u64> {
         let (ended, begun) = (self.0.ended.load(Ordering::Relaxed), self.0.begun.load(Ordering::Relaxed));
         (begun > ended).then_some(ended)
     }
 
-    /// Fails when one turn has been running for longer than `limit`. Ends with the driver.
+    /// Fails once a turn has been running for longer than `limit`. Returns `Ok` when all other clones have been
+    /// dropped.
     pub async fn watch<E: Env>(self, env: E, limit: Duration) -> Result<(), NodeError> {
         let (mut seen, mut looks) = (None, 0);
         let turns = Arc::downgrade(&self.0);

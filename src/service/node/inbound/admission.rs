@@ -1,4 +1,5 @@
-//! Takes every message of another node through [`crate::admission`], and holds it while its sender is greeted.
+//! Passes every message from another node through [fencing](crate::admission), and holds it until the handshake with
+//! its sender completes.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -16,12 +17,13 @@ use crate::{
     wire::{Body, Request, Response, encoded_bytes},
 };
 
-/// Limits of the held messages. A greeting takes a round trip; older messages count as lost.
+/// Limits on the count, bytes and age of held messages. A handshake takes one round trip, so older messages are treated
+/// as lost.
 const HELD_MAX: usize = 1024;
 const HELD_BYTES_MAX: usize = 4 << 20;
 const HELD_FOR: Duration = Duration::from_secs(1);
 
-/// A message of another node.
+/// A message received from another node.
 pub(super) struct Message {
     pub channel: Channel,
     pub sender: Sender,
@@ -29,10 +31,10 @@ pub(super) struct Message {
     pub body: Body,
 }
 
-/// Carries out the judgements of admission.
+/// Applies the fencing decision for each incoming message: deliver it, hold it, drop it, or exit the node.
 pub(in crate::node) struct Gate<E: Env> {
     context: Arc<Context<E>>,
-    /// Gets every incarnation that is admitted, since the tokens of its watches outlive it.
+    /// The known issuers of watch tokens. Every admitted incarnation is added, because its tokens outlive it.
     issuers: Issuers,
     held: HeldMessages,
 }
@@ -45,22 +47,25 @@ impl<E: Env> Gate<E> {
         Gate { context, issuers, held: HeldMessages::default() }
     }
 
-    /// Whether the message passes as it is, as nearly all do. Any other one goes to [`Self::judge`].
+    /// Returns whether the message can take the fast path, as nearly all do. Any other message must go to
+    /// [`Self::judge`].
     pub(super) fn passes(&self, sender: &Sender, body: &Body) -> bool {
         let is_gone = is_gone(&self.context.address_book(), &sender.identity);
         !is_gone && self.context.admission().passes(&caller(sender), body)
     }
 
-    /// Gives the messages that pass now, in the order of their arrival.
+    /// Runs `message` through fencing. Returns the messages that may now be delivered, including earlier held ones, in
+    /// arrival order.
     pub(super) fn judge(&mut self, message: Message) -> Vec<Message> {
-        // Snapshots of different moments object to each other. These messages promise nothing, and move no memory.
+        // Restore messages bypass fencing, because volume snapshots from different times would object to each other.
+        // These messages promise nothing, and do not advance the remembered versions.
         if matches!(
             message.body,
             Body::Request { request: Request::Restore(_), .. } | Body::Response { response: Response::Restore(_), .. }
         ) {
             return vec![message];
         }
-        // No greeting is answered either, so that no node exits, and none is admitted.
+        // Drop everything else while a restore is pending, even handshakes, so that no node exits and none is admitted.
         if self.context.status().restore().wait.is_some() {
             return Vec::new();
         }
@@ -77,7 +82,7 @@ impl<E: Env> Gate<E> {
         let mut passing = Vec::new();
         if judgement.is_admitted {
             passing = self.held.release(now, &from);
-            // Each of them moves the memory.
+            // Run each released message through fencing again, since each advances the sender's remembered version.
             passing.retain(|held| self.step(now, held).passage == Passage::Deliver);
             if !from.store.is_none() {
                 self.issuers.hear(Issuer::of(from.node, from.incarnation));
@@ -88,7 +93,7 @@ impl<E: Env> Gate<E> {
             Passage::Hold => self.held.push(now, message),
             Passage::Drop => {}
             Passage::Exit(refusal) => {
-                // A full queue means that the node is ending already.
+                // A full queue means that the node is already exiting.
                 let _ = self.context.fatal.try_send(refusal::error(&self.context.config, refusal, &name()));
             }
         }
@@ -111,9 +116,10 @@ fn caller(sender: &Sender) -> Caller {
 fn standing(book: &AddressBook, own: &Identity, from: &Identity) -> Standing {
     let has_address = book.stores.get(&from.store).is_some_and(|store| store.node == from.node);
     let is_member = book.members.iter().any(|member| member.node == from.node);
-    // A folder that was copied before its registration knows nobody, and has no keys to lose.
+    // A data directory that was copied before it registered knows no peers and has no keys to lose, so it treats every
+    // sender as known.
     let is_named = is_member || has_address && !book.unconfirmed.contains(&from.store) || own.store.is_none();
-    // A node without a cluster could be anybody's.
+    // A sender without a cluster id could belong to any cluster.
     let is_known = is_named && !from.cluster.is_none();
     Standing { is_gone: is_gone(book, from), is_known }
 }
@@ -122,7 +128,8 @@ fn is_gone(book: &AddressBook, from: &Identity) -> bool {
     planted!(ListenToGivenUp, return false);
     match book.stores.get(&from.store) {
         Some(store) => store.node == from.node && store.state.is_gone(),
-        // A folder that was copied before its registration names no store.
+        // Look the sender up by its node token, because a data directory that was copied before it registered has no
+        // store id.
         None => book.is_gone(from.node),
     }
 }
@@ -133,7 +140,7 @@ struct Held {
     at: Instant,
 }
 
-/// The messages whose senders are not admitted yet, in the order of their arrival.
+/// The messages whose senders are not admitted yet, in arrival order.
 #[derive(Default)]
 struct HeldMessages {
     queue: VecDeque<Held>,
@@ -146,13 +153,15 @@ impl HeldMessages {
         let bytes = encoded_bytes(&message.body);
         self.bytes += bytes;
         self.queue.push_back(Held { message, bytes, at: now });
-        // A request that is dropped gets no refusal, since a duplicate of it may still pass.
+        // Evict the oldest messages without a rejection, because a duplicate of an evicted request may still be
+        // delivered.
         while self.queue.len() > HELD_MAX || self.bytes > HELD_BYTES_MAX {
             self.bytes -= self.queue.pop_front().expect("it is over a limit").bytes;
         }
     }
 
-    /// Takes out the messages of this incarnation, and drops all that are too old.
+    /// Removes and returns the held messages from the `admitted` incarnation. Also drops expired messages from any
+    /// sender.
     fn release(&mut self, now: Instant, admitted: &Identity) -> Vec<Message> {
         let mut released = Vec::new();
         for held in std::mem::take(&mut self.queue) {
@@ -212,7 +221,7 @@ mod tests {
         assert!(is_known(&book, identity(2)));
         assert!(!is_known(&book, Identity { cluster: ClusterId::NONE, ..identity(2) }));
 
-        // A copy of the cluster gives the same ids to other folders.
+        // A copy of the cluster assigns the same store ids to different data directories.
         book.learn_from_peer(vec![StoreInfo { node: NodeToken(3), incarnation: Incarnation(9), ..store }]);
         assert!(!is_known(&book, Identity { node: NodeToken(3), ..identity(2) }));
     }

@@ -1,10 +1,10 @@
 //! Deduplication: a request is proposed once, however often the network delivers its envelope.
 //!
 //! Invariants:
-//! - a number of a sender's incarnation is new once (check L);
-//! - an envelope of an earlier incarnation of its sender is never new (asserted);
-//! - memory is bounded: all numbers below a floor count as seen. That can lose an answer, but never repeats a write
-//!   (asserted).
+//! - each sequence number of a sender's incarnation is accepted at most once (check L);
+//! - an envelope from an earlier incarnation of its sender is never accepted (asserted);
+//! - memory is bounded: all sequence numbers up to a floor count as seen. That can lose a response, but never repeats a
+//!   write (asserted).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,38 +14,38 @@ use crate::{
     types::{Incarnation, NodeToken},
 };
 
-/// Numbers that are remembered for each sender.
+/// The number of sequence numbers that are remembered per sender.
 const WINDOW: Threshold<usize> = threshold!("duplicate-window", 4096);
-/// Senders that are remembered: far more than a cluster has nodes.
+/// The maximum number of tracked senders, which is far more than a cluster has nodes.
 const SENDERS: usize = 1024;
 
-/// The envelope that brought a request.
+/// Identifies the envelope that carried a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Origin {
-    /// The sender's data folder.
+    /// The token of the sender's data directory.
     pub node: NodeToken,
     /// The sender's incarnation.
     pub incarnation: Incarnation,
-    /// The envelope's number.
+    /// The envelope's sequence number.
     pub seq: u64,
 }
 
 #[derive(Default)]
 struct Window {
     incarnation: Incarnation,
-    /// All numbers up to this one count as seen.
+    /// All sequence numbers up to and including this one count as seen.
     floor: u64,
     seen: BTreeSet<u64>,
 }
 
-/// The numbers that each sender has used.
+/// Detects duplicate envelopes by tracking each sender's recent sequence numbers.
 #[derive(Default)]
 pub(in crate::node) struct Dedup {
     senders: BTreeMap<NodeToken, Window>,
 }
 
 impl Dedup {
-    /// Whether this envelope came for the first time. Remembers it.
+    /// Returns whether this envelope arrives for the first time, and records it as seen.
     pub(super) fn is_new(&mut self, origin: Origin) -> bool {
         if !self.senders.contains_key(&origin.node) && self.senders.len() >= SENDERS {
             return false;

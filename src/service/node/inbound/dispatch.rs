@@ -1,4 +1,4 @@
-//! Passes network events to the store, to Prophet, or to a waiting call.
+//! Dispatches network events to the store, to Prophet or to a pending call.
 
 use std::sync::Arc;
 
@@ -38,17 +38,17 @@ use crate::{
     },
 };
 
-/// The refusal of a [sealed](super::seal) node.
+/// The error message with which a [sealed](super::seal) node rejects requests.
 const SEALED: &str = "this single node has users and no TLS, and takes no requests of other nodes without --secret or \
                       security.trusted-networks";
 
-/// Whether a node that belongs to no cluster yet may send this.
+/// Returns whether a node that belongs to no cluster yet may send `body`. It may only respond, join and register.
 fn may_newcomer_send(body: &Body) -> bool {
     let Body::Request { request, .. } = body else { return matches!(body, Body::Response { .. }) };
     matches!(request, Request::Join(_) | Request::Prophet(ProphetRequest::Register(_)))
 }
 
-/// The receiver of all network events.
+/// The task that receives all network events and local calls, and passes each to its handler.
 pub(in crate::node) struct Dispatcher<E: Env> {
     pub context: Arc<Context<E>>,
     pub store: StoreMailbox<E>,
@@ -64,11 +64,11 @@ pub(in crate::node) struct Dispatcher<E: Env> {
     pub contact: watch::Sender<Option<Identity>>,
     pub gate: Gate<E>,
     pub seal: Seal,
-    /// The data requests that came from other nodes, and the requests to forward.
+    /// Detects duplicates of other nodes' requests, so that each request is executed or forwarded only once.
     pub dedup: Dedup,
     pub forwarder: Forwarder<E>,
     pub layer: Arc<Layer>,
-    /// The members in this node's replica of Prophet.
+    /// Prophet's members and leader according to this node's replica of Prophet.
     pub discovered: watch::Receiver<Discovery>,
 }
 
@@ -86,7 +86,8 @@ impl<E: Env> Dispatcher<E> {
                     None => return,
                 },
             }
-            // A task that waits is woken for each single request.
+            // Let other tasks queue more work before waiting. Otherwise this task would be woken for every single
+            // request.
             if events.is_empty() && local.is_empty() {
                 self.context.env.let_others_run().await;
             }
@@ -117,7 +118,8 @@ impl<E: Env> Dispatcher<E> {
             NetworkEvent::Refused { peer, address, channels, why } => {
                 let name = peer.and_then(|peer| self.name_of(peer.node));
                 log::warn!(name, ?peer, address, why, "a connection was refused");
-                // A node with other `peers` is not ready beside other clusters, and must go on for a backup of its keys.
+                // A node with other `peers` must not exit as a second cluster. It reports not ready instead, and keeps
+                // running so that its keys can be backed up.
                 let may_end = channels == [Channel::Member] && !has_other_peers(&self.context.config);
                 if let Some(peer) = peer.filter(|_| may_end && self.may_be_second_cluster()) {
                     self.context.network.overhear(peer.cluster);
@@ -129,7 +131,7 @@ impl<E: Env> Dispatcher<E> {
         }
     }
 
-    /// Reports to the store what happened to a raft connection.
+    /// Reports a lost or closed raft connection to the local store, once for each store at `address`.
     fn report_to_store(&self, channel: Channel, address: &str, input: impl Fn(StoreId) -> store::Input) {
         if channel == Channel::Raft {
             for store in self.stores_at(address) {
@@ -138,34 +140,37 @@ impl<E: Env> Dispatcher<E> {
         }
     }
 
-    /// A node that lost its data folder has a new store at the address of its old one.
+    /// Returns the stores at `raft_address`. There can be several, because a node that lost its data directory gets a
+    /// new store at the same address.
     fn stores_at(&self, raft_address: &str) -> Vec<StoreId> {
         let address_book = self.context.address_book();
         address_book.stores.values().filter(|store| store.raft_address == raft_address).map(|store| store.id).collect()
     }
 
-    /// The name of a node with a store, for logs.
+    /// Returns the name of `node` for log messages, if it has a store in the address book.
     fn name_of(&self, node: NodeToken) -> Option<String> {
         let address_book = self.context.address_book();
         address_book.stores.values().find(|store| store.node == node).map(StoreInfo::full_name)
     }
 
-    /// Prophet decides that. This only spares larger clusters from listening to strangers.
+    /// Returns whether this cluster is small enough that it could have been founded by mistake next to another one.
+    /// Prophet makes the actual decision; this check only spares larger clusters from listening to foreign nodes.
     fn may_be_second_cluster(&self) -> bool {
         self.context.address_book().stores.len() < prophet::ESTABLISHED_STORES
     }
 
     fn message(&mut self, channel: Channel, sender: Sender, via: Via, body: Body) {
-        // A node without a cluster could belong to any cluster. A starting node of ours may ask before it is
-        // registered, and is told to wait.
+        // A sender without a cluster id could belong to any cluster. One of our own nodes may send requests before it
+        // has registered, and is told to retry.
         if sender.identity.cluster.is_none() && !may_newcomer_send(&body) {
             return self.refuse(&via, body, "the asking node is in no cluster yet: it may only join and register");
         }
-        // A sealed node does not call itself over the network. Admission would obey an impostor that tells it to exit.
+        // A sealed node never calls itself over the network, so this sender is an impostor. Reject it before fencing,
+        // which would obey its order to exit.
         if sender.identity.node == self.seal.node && matches!(via, Via::Accepted(_)) && self.seal.is_on() {
             return self.refuse(&via, body, SEALED);
         }
-        // A store remembers the requests of a limited number of nodes. Nodes without a store could use that up.
+        // Deduplication tracks a limited number of senders, and nodes without a store could use up those slots.
         let is_remembered = || {
             matches!(
                 body,
@@ -196,15 +201,15 @@ impl<E: Env> Dispatcher<E> {
         }
     }
 
-    /// Passes on a message that admission has let through.
+    /// Routes a message that has passed fencing to its handler.
     fn deliver(&mut self, channel: Channel, sender: Sender, via: Via, body: Body) {
-        // After admission, which must still tell a store that was given up to exit.
+        // Check the seal only after fencing, which must still tell a store that was given up to exit.
         if !may_newcomer_send(&body) && self.seal.is_on() {
             return self.refuse(&via, body, SEALED);
         }
         moves::hear(self.context.network.allowed(), &sender.identity, &via, &body);
         match (channel, body) {
-            // A full inbox drops raft messages. raft sends them again.
+            // A full inbox drops raft messages, which raft retransmits.
             (Channel::Raft | Channel::Bulk, Body::Raft(message)) => {
                 self.store.send(store::Input::Raft(message));
             }
@@ -261,7 +266,7 @@ impl<E: Env> Dispatcher<E> {
         }
     }
 
-    /// Drops a message. A request gets an answer, so that its sender does not wait.
+    /// Rejects a message. Most requests get an error response, so that their sender does not wait for a timeout.
     fn refuse(&self, via: &Via, body: Body, why: &str) {
         let Body::Request { call, request } = body else { return };
         let response = match request {
@@ -272,7 +277,7 @@ impl<E: Env> Dispatcher<E> {
             Request::Poll(_) => Response::Polled(Err(why.into())),
             Request::ShareCut(_) => Response::SharedCut(Err(why.into())),
             Request::Join(_) => Response::Join(JoinReply::Later(why.into())),
-            // Only nodes of this cluster may ask this.
+            // Only nodes of this cluster may send these requests, so drop them without a response.
             Request::LastVersion
             | Request::NewVersion
             | Request::Restore(_)
@@ -309,17 +314,19 @@ impl<E: Env> Dispatcher<E> {
                     return self.queue_in_store(reply_to, request);
                 }
                 probe!(Retries, !request.op.is_read(), "the network delivers a write twice");
-                // The first copy gets the answer. "Refused" would be wrong, since that copy may have been proposed.
+                // Only the first copy gets a response. Rejecting the duplicate would be wrong, since the first copy may
+                // have been proposed.
                 self.context.env.observe(&Fact::Stale { shard: request.shard, what: Stale::Duplicate });
             }
             (Channel::Client, Request::Forward(forward)) => {
-                // A copy would leave in an envelope of its own, which the receiver could not tell from a new request.
+                // A duplicate would be forwarded in a new envelope, which the receiver could not tell from a new
+                // request.
                 if self.is_new(&sender) {
                     self.forwarder.forward(sender.identity.node, via, call, *forward);
                 }
             }
             (Channel::Client, Request::Etcd(EtcdMessage(message))) => {
-                // A copy of a write would get a revision of its own.
+                // A duplicate write would be applied again under a new revision.
                 if self.is_new(&sender) {
                     let (context, layer) = (self.context.clone(), self.layer.clone());
                     self.context.env.spawn("etcd call of a node", async move {
@@ -334,7 +341,7 @@ impl<E: Env> Dispatcher<E> {
             (Channel::Prophet, Request::Ping) => {
                 self.context.network.reply(&via, Body::Response { call, response: Response::Pong });
             }
-            // Admission has remembered the sender, as for any message that it lets through.
+            // Fencing has already recorded the sender's version, as it does for every ordinary message that it accepts.
             (Channel::Client, Request::NewVersion) => {
                 self.context.network.reply(&via, Body::Response { call, response: Response::LastVersion(None) });
             }
@@ -388,13 +395,13 @@ impl<E: Env> Dispatcher<E> {
                 self.context.network.reply(&via, Body::Response { call, response });
             }
             (Channel::Client, Request::Cut(cut, step)) => {
-                // Late copies of a pause and its end would make pieces of another moment.
+                // Late duplicates of a pause and of its end would create shard views from a different point in time.
                 if self.is_new(&sender) {
                     transactions::step_cut(&self.context, &self.store, reply_to, cut, step);
                 }
             }
             (Channel::Client, Request::ShareCut(needed)) => {
-                // A copy would count as a reader that never finishes.
+                // A duplicate would count as another reader, which never releases the shared snapshot.
                 if self.is_new(&sender) {
                     let (context, cuts) = (self.context.clone(), self.cuts.clone());
                     self.context.env.spawn("share a cut", async move {
@@ -404,7 +411,7 @@ impl<E: Env> Dispatcher<E> {
                 }
             }
             (Channel::Client, Request::ReleaseCut(cut)) => {
-                // A copy would end the cut under another reader.
+                // A duplicate would release the shared snapshot while another reader still uses it.
                 if self.is_new(&sender) {
                     self.cuts.release(cut);
                     self.context.network.reply(&via, Body::Response { call, response: Response::Cut(CutReply::Over) });
@@ -433,7 +440,7 @@ impl<E: Env> Dispatcher<E> {
         }
     }
 
-    /// Whether the envelope of `sender` came for the first time.
+    /// Returns whether the envelope described by `sender` arrives for the first time, and records it as seen.
     fn is_new(&mut self, sender: &Sender) -> bool {
         let Identity { node, incarnation, .. } = sender.identity;
         let origin = Origin { node, incarnation, seq: sender.seq };
@@ -444,8 +451,9 @@ impl<E: Env> Dispatcher<E> {
         self.dedup.is_new(origin)
     }
 
-    /// Whether the network has delivered an administrator's command again. The copy would be refused, and that answer
-    /// could arrive first. Nodes without a store are not remembered, since there may be any number of them.
+    /// Returns whether `request` is a duplicate delivery of an admin command. Prophet would reject the duplicate, and
+    /// that rejection could overtake the real response. Senders without a store are not tracked, since their number is
+    /// unbounded.
     fn is_repeated_command(&mut self, sender: &Sender, request: &ProphetRequest) -> bool {
         planted!(ProposeCommandTwice, return false);
         request.changes_cluster() && !sender.identity.store.is_none() && !self.is_new(sender)
@@ -501,7 +509,7 @@ impl<E: Env> Dispatcher<E> {
             Request::Prophet(request) => self.queue_in_prophet(ReplyTo::Local(reply), self.seal.node, request),
             Request::ProphetFor { node, request } => self.queue_in_prophet(ReplyTo::Local(reply), node, request),
             Request::Join(_) => unreachable!("requests to join go to the peer addresses of members"),
-            // Another node may ask this one to forward to itself, where a name leads to the wrong node.
+            // A relayed ping can address the relaying node itself, if a host name resolves to the wrong node.
             Request::Ping => drop(reply.send(self.context.router.answer_ping())),
             Request::Forward(_) => unreachable!("a node forwards nothing through itself"),
             Request::Etcd(_) | Request::Restore(_) | Request::ShareCut(_) | Request::ReleaseCut(_) => {

@@ -1,8 +1,8 @@
-//! Sends requests on for nodes whose own link to the receiver is cut.
+//! Relays requests for nodes that cannot reach the receiver directly.
 //!
 //! Invariants:
-//! - a request is sent on once, and never through yet another node (by construction);
-//! - [`Response::NotForwarded`] is the answer only to a request that has not left this node (check L).
+//! - a request is relayed once, and never through a second relay (by construction);
+//! - [`Response::NotForwarded`] is returned only for a request that has not left this node (check L).
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,12 +18,12 @@ use crate::{
     wire::{Body, Forward, Forwarded, Request, Response},
 };
 
-/// Requests that may wait here for their answers. The queue to the receiver limits their bytes.
+/// The maximum number of relayed requests in flight. Their bytes are bounded by the send queue to the receiver.
 const WAITING_MAX: usize = 16_384;
-/// The longest time for which one waits.
+/// The maximum time to wait for the response to a relayed request.
 const PATIENCE_MAX: Duration = Duration::from_secs(60);
 
-/// Forwards the requests of other nodes.
+/// Relays requests on behalf of other nodes.
 pub(in crate::node) struct Forwarder<E: Env> {
     context: Arc<Context<E>>,
     places: Arc<Semaphore>,
@@ -34,7 +34,7 @@ impl<E: Env> Forwarder<E> {
         Forwarder { context, places: semaphore("forwarded requests", WAITING_MAX) }
     }
 
-    /// Sends the request `call` of the node `from` on, and the answer back over `via`.
+    /// Relays the request `call` from the node `from`, and sends the response back over `via`.
     pub fn forward(&self, from: NodeToken, via: Via, call: CallId, Forward { address, patience, request }: Forward) {
         let place = self.places.clone().try_acquire_owned().ok();
         let Some((place, (channel, request))) = place.zip(self.onward(from, &address, request)) else {
@@ -54,8 +54,8 @@ impl<E: Env> Forwarder<E> {
         });
     }
 
-    /// The request as it is sent on. `None` unless this node knows a receiver for it at `address`: no other node can
-    /// make it dial a foreign host.
+    /// Returns the channel and the request to send to `address`, or `None` if the address book has no receiver there.
+    /// That check keeps other nodes from making this one dial a foreign host.
     fn onward(&self, from: NodeToken, address: &str, request: Forwarded) -> Option<(Channel, Request)> {
         let address_book = self.context.address_book();
         let is_known = |channel| address_book.nodes_at(channel, address).next().is_some();

@@ -1,4 +1,4 @@
-//! The way of a message from another node: admission, deduplication and dispatch.
+//! The path of a message from another node: fencing, deduplication and dispatch.
 
 pub(super) mod admission;
 pub(super) mod dedup;

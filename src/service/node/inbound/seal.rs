@@ -1,8 +1,9 @@
-//! Closes the ports between nodes of a single node that has users, but neither TLS nor a trusted network.
+//! Closes the inter-node ports of a single node that has users, but neither TLS nor a trusted network.
 //!
-//! Prophet admits no second node to such a cluster. But nothing authenticates a hello, so any program could claim to be a
-//! store of the cluster, or this very node, and then read keys without a token. A *sealed* node therefore takes only
-//! requests to join, which Prophet refuses with its advice, and calls its own Prophet without the network.
+//! Prophet admits no second node to such a cluster. But nothing authenticates a hello, so any program could claim to be
+//! a store of the cluster, or this very node, and then read keys without a token. A *sealed* node therefore accepts
+//! only requests to join or register, which Prophet rejects with advice on what to configure. It calls its own Prophet
+//! locally instead of over the network.
 
 use std::sync::{Arc, Mutex};
 
@@ -22,12 +23,13 @@ pub(in crate::node) struct Seal {
     pub node: NodeToken,
     pub access: Arc<Access>,
     pub address_book: Arc<Mutex<AddressBook>>,
-    /// The members in this node's replica of Prophet, which may be ahead of the address book.
+    /// Prophet's members according to this node's replica, which may be ahead of the address book.
     pub discovered: watch::Receiver<Discovery>,
 }
 
 impl Seal {
-    /// Whether the node is sealed now.
+    /// Returns whether the node is currently sealed: it has users, does not trust its peers, and is the only node in
+    /// its cluster.
     pub fn is_on(&self) -> bool {
         if self.trusts_peers || !self.access.has_users() {
             return false;
