@@ -1,4 +1,4 @@
-//! A node's answer to the question for its state, and the health of the cluster for the metrics.
+//! Builds a node's health report, and exports the health of the cluster as metrics.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,9 +18,11 @@ use crate::{
     wire::{Checkup, Note, Response, StoreCheckup, Traffic},
 };
 
-/// The interval at which the node of Prophet's leader measures the cluster. It asks all stores for all shards.
+/// The interval at which Prophet's leader surveys the cluster's health. Each survey queries all stores about all their
+/// shards.
 const SURVEY_EVERY: Duration = Duration::from_secs(10);
 
+/// Responds to requests for this node's health report and load statistics.
 #[derive(Clone)]
 pub(in crate::node) struct Checkups<E: Env> {
     pub context: Arc<Context<E>>,
@@ -29,7 +31,7 @@ pub(in crate::node) struct Checkups<E: Env> {
 }
 
 impl<E: Env> Checkups<E> {
-    /// Passes the question to the store. A store that hangs gives no answer, and neither does its node.
+    /// Requests the store's part of the health report. If the store hangs, the node does not respond either.
     pub fn ask(&self, reply_to: ReplyTo) {
         let ticket = self.store.issue(reply_to);
         if !self.store.send(store::Input::Checkup(store::Ticket(ticket))) {
@@ -37,7 +39,7 @@ impl<E: Env> Checkups<E> {
         }
     }
 
-    /// Adds the node's own part to that of its store.
+    /// Completes the health report by adding the node's part to the `store`'s, and sends it.
     pub fn answer(&self, ticket: u64, store: Option<StoreCheckup>) {
         let failures = self.context.network.failures();
         let notes = [
@@ -70,7 +72,8 @@ impl<E: Env> Checkups<E> {
         self.store.answer(ticket, Response::Checkup(Box::new(checkup)));
     }
 
-    /// A refused caller may be a client that `security.trusted-networks` was meant to list.
+    /// Returns the configuration warnings and the recently rejected connections as one message. A rejected caller may
+    /// be a client that is missing from `security.trusted-networks`.
     fn doubts(&self) -> Option<String> {
         let doubts =
             Vec::from_iter(self.context.status().doubts().into_iter().chain(self.context.env.recent_refusals()));
@@ -85,7 +88,7 @@ impl<E: Env> Checkups<E> {
         (!stores.is_empty()).then(|| stores.join("; "))
     }
 
-    /// The origin of this node's load.
+    /// Returns the main sources of this node's load.
     pub fn top(&self) -> Response {
         Response::Top(
             self.context.identity.get().store,
@@ -93,13 +96,13 @@ impl<E: Env> Checkups<E> {
         )
     }
 
-    /// The requests of this node's clients, by shard.
+    /// Returns the request load from this node's clients, by shard.
     pub fn shard_load(&self) -> Response {
         let load = self.context.metrics.usage.shard_load(self.context.env.now());
         Response::ShardLoad(self.context.identity.get().store, Box::new(load))
     }
 
-    /// The counts of this node's requests.
+    /// Returns this node's request counters.
     pub fn traffic(&self) -> Response {
         let identity = self.context.identity.get();
         let (requests, within) = self.context.metrics.request_counts();
@@ -109,7 +112,7 @@ impl<E: Env> Checkups<E> {
     }
 }
 
-/// While this node leads Prophet, its metrics have the health of the cluster as `ctl status` shows it.
+/// Periodically exports the cluster's health, as `ctl status` shows it, to the metrics while this node leads Prophet.
 pub(in crate::node) async fn survey<E: Env>(context: Arc<Context<E>>, discovered: watch::Receiver<Discovery>) {
     let checker = HealthChecker::new(context.router.clone());
     loop {

@@ -1,4 +1,5 @@
-//! Measures the delays of this node, and reports them to Prophet while they are remarkable.
+//! Measures this node's CPU, disk and network delays, and reports them to Prophet when they matter for detecting slow
+//! nodes.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,12 +12,13 @@ use crate::{
     wire::{Condition, ProphetReply, ProphetRequest},
 };
 
-/// The time between two samples, about.
+/// The average interval between two samples.
 const SAMPLE_EVERY: Duration = Duration::from_millis(500);
-/// The least time between two reports.
+/// The minimum interval between two reports to Prophet.
 const REPORT_EVERY: Duration = Duration::from_millis(700);
 
-/// Offers the condition after each sample. It never waits for Prophet.
+/// Samples the node's delays periodically, and sends each result to `condition` if the channel has room. Never waits
+/// for Prophet.
 pub(in crate::node) async fn measure<E: Env>(
     context: Arc<Context<E>>,
     disk_state: Arc<DiskState>,
@@ -25,7 +27,8 @@ pub(in crate::node) async fn measure<E: Env>(
     let (env, strain, mut rng) = (&context.env, &context.metrics.strain, context.env.rng());
     let (mut cpu, mut disk) = (Samples::default(), Samples::default());
     loop {
-        // A fixed time could keep step with the periods of a CPU quota, and never be late.
+        // Randomize the interval. A fixed one could align with the periods of a CPU quota, and then never observe
+        // throttling.
         let (began, pause) = (env.now(), rng.duration(SAMPLE_EVERY * 3 / 4, SAMPLE_EVERY * 5 / 4));
         env.sleep(pause).await;
         let now = env.now();
@@ -40,7 +43,7 @@ pub(in crate::node) async fn measure<E: Env>(
     }
 }
 
-/// Sends `conditions`, and learns whether this node counts as slow.
+/// Reports the measured `conditions` to Prophet, whose response says whether this node counts as slow.
 pub(in crate::node) async fn report<E: Env>(context: Arc<Context<E>>, mut conditions: mpsc::Receiver<Condition>) {
     let (mut is_slow, mut next) = (false, context.env.now());
     while let Some(own) = conditions.recv().await {

@@ -1,5 +1,5 @@
-//! Decides when this node counts as cut off because it can serve nothing, and when it no longer does. A healthy node
-//! sends nothing for that, so its shards can become quiet.
+//! Detects when this node is cut off, which means that it can serve no request, and when it recovers. A healthy node
+//! sends no messages for this check, so its shards can quiesce.
 
 use std::time::Duration;
 
@@ -10,16 +10,16 @@ use crate::{
     router::Router,
 };
 
-/// The interval between two looks for signs of an outage, and between the reads that test for one.
+/// The interval between two checks for signs of an outage, and between the test reads that confirm one.
 const CHECK_EVERY: Duration = Duration::from_millis(200);
-/// Such a read has as much time as a command, so that a slow node keeps its clients.
+/// The timeout of a test read. It is as long as that of a client command, so that a slow node keeps its clients.
 const READ_TIMEOUT: Duration = Duration::from_millis(2500);
 /// The node counts as cut off after this many election timeouts. An election takes up to two, and may be repeated.
 const ELECTION_TIMEOUTS: u32 = 5;
-/// The least such time, in which a slow read can still succeed.
+/// The minimum time without service before the node counts as cut off. It is long enough for a slow read to succeed.
 const OUTAGE_MIN: Duration = Duration::from_secs(3);
 
-/// Keeps the status of the node up to date.
+/// Keeps the cut-off flag in the node's status up to date.
 pub(in crate::node) async fn watch<E: Env>(router: Router<E>) {
     let (env, status) = (router.env(), router.node());
     let timeout = OUTAGE_MIN.max(router.election_timeout() * ELECTION_TIMEOUTS);
@@ -35,9 +35,9 @@ pub(in crate::node) async fn watch<E: Env>(router: Router<E>) {
     }
 }
 
-/// Resolves when a shard answers.
+/// Resolves once a client request or a test read of some shard succeeds.
 async fn wait_for_service<E: Env>(router: &Router<E>) {
-    // Reads overlap, so that a lost one delays nothing. Their timeout limits their number.
+    // Overlap the reads, so that a lost one causes no delay. The timeout bounds how many are in flight.
     let mut reads = FuturesUnordered::new();
     while !router.node().take_success() {
         reads.push(within(router.env(), READ_TIMEOUT, router.can_read_some_shard()));

@@ -1,4 +1,4 @@
-//! Measures this node and its cluster, for probes, metrics and `ctl status`. Nothing here changes data.
+//! Monitors this node and its cluster, for health probes, metrics and `ctl status`. Nothing here changes data.
 
 pub(super) mod checkup;
 pub(super) mod condition;

@@ -1,6 +1,7 @@
-//! Puts the outages of shards on the timeline, by the diagnosis that `ctl status` would show on this node.
+//! Records shard outages on the telemetry timeline, based on the diagnosis that `ctl status` would show on this node.
 //!
-//! A diagnosis asks all nodes for all shards. So a node makes one only after a sign of trouble, which costs no message.
+//! A diagnosis queries all nodes about all shards. So a node runs one only after a local sign of trouble, which it can
+//! detect without sending messages.
 
 use std::{sync::Arc, time::Duration};
 
@@ -9,11 +10,11 @@ use crate::{
     wire::EventKind,
 };
 
-/// The time between two looks for a sign of trouble.
+/// The interval between two checks for a sign of trouble.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Trouble that ends sooner is an ordinary election.
+/// The minimum duration of an outage. A shorter interruption is an ordinary election.
 const OUTAGE_MIN: Duration = Duration::from_secs(2);
-/// The pause between two diagnoses while the trouble lasts.
+/// The interval between two diagnoses while the trouble lasts.
 const DIAGNOSE_EVERY: Duration = Duration::from_secs(5);
 
 pub(super) async fn watch<E: Env>(context: Arc<Context<E>>) {
@@ -24,7 +25,8 @@ pub(super) async fn watch<E: Env>(context: Arc<Context<E>>) {
     loop {
         env.sleep(LOOK_EVERY).await;
         let (now, was_troubled) = (env.now(), troubled_since.is_some());
-        // Only the survey of Prophet's leader notices a shard that has no replica left.
+        // A shard that has no replica left is noticed only by the health survey of Prophet's leader, which updates the
+        // metrics.
         let is_troubled = context.router.has_voter_without_leader() || context.metrics.shows_unserved_shards();
         troubled_since = is_troubled.then(|| troubled_since.unwrap_or(now));
         let is_due = match log.is_open() {
@@ -40,7 +42,8 @@ pub(super) async fn watch<E: Env>(context: Arc<Context<E>>) {
             context.metrics.telemetry.event(at, EventKind::Outage, format!("{} {what}", context.config.prophet.name));
         }
         if !log.is_open() {
-            // The sign has misled, as that of a removed replica does. A later outage must not count from it.
+            // This was a false alarm, caused for example by a removed replica. A later outage must not be dated from
+            // it.
             troubled_since = None;
         }
     }

@@ -1,4 +1,4 @@
-//! Looks whether this node meets the [condition of strict readiness](crate::status::Rejoined).
+//! Checks whether this node meets the [condition for strict readiness](crate::status::Rejoined).
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,12 +13,12 @@ use crate::{
     wire::{Forward, Forwarded, Request, Response, StoreInfo},
 };
 
-/// The least time between two looks.
+/// The minimum interval between two rejoin checks.
 const PAUSE: Duration = Duration::from_millis(300);
-/// The time for a peer to reach this node.
+/// The timeout for a peer's ping to this node.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Looks whenever a request asks, until the condition holds.
+/// Checks whether this node has rejoined each time a request needs to know, until it has.
 pub(in crate::node) async fn watch<E: Env>(context: Arc<Context<E>>) {
     let (rejoin, checker) = (&context.status().rejoin, HealthChecker::new(context.router.clone()));
     loop {
@@ -37,8 +37,8 @@ pub(in crate::node) async fn watch<E: Env>(context: Arc<Context<E>>) {
     }
 }
 
-/// Names the first of the `peers` that cannot ping this node. A peer's list of failures would not do: it is empty
-/// until the peer has tried.
+/// Asks each of the `peers` to ping this node, and returns a message about the first that fails. A peer's list of
+/// failed connections is not enough, because it is empty until the peer has tried to connect.
 async fn unreached_by<E: Env>(context: &Context<E>, peers: Vec<&StoreInfo>) -> Option<String> {
     let (address, patience) = (context.router.rpc().own_address(), context.router.rpc().patience(PING_TIMEOUT));
     let pings = peers.into_iter().map(async |peer| {

@@ -1,4 +1,4 @@
-//! Samples the load of this node, and copies the telemetry of its neighbours before they can die with it.
+//! Samples this node's load, and copies the telemetry of its neighbours so that it survives their failure.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -12,19 +12,21 @@ use crate::{
     wire::{EventKind, LoadSample, Response, RunInfo, TelemetryCursor},
 };
 
-/// A node copies from so many stores, those that follow its own by their ids. They pass on what they have copied.
+/// The number of stores whose telemetry a node copies: those that follow its own store in id order. They also pass on
+/// what they have copied.
 const NEIGHBOURS: usize = 3;
-/// The pauses before the copies that precede the first sample. In a rolling restart the neighbours may go soon, and the
-/// first try may come before this node's store is open.
+/// The delays before the initial telemetry copies, which precede the first sample. There are several because the
+/// neighbours may stop soon in a rolling restart, and the first attempt may come before this node's store is open.
 const CATCH_UP: [Duration; 3] = [Duration::from_millis(200), Duration::from_millis(500), Duration::from_secs(1)];
 
-/// The samples and events that a peer lacks.
+/// Returns the telemetry samples and events after `cursor`, which the requesting peer lacks.
 pub(in crate::node) fn page<E: Env>(context: &Context<E>, cursor: &TelemetryCursor) -> Response {
     let page = context.metrics.telemetry.page(context.env.now(), context.identity.get().store, cursor);
     Response::Telemetry(Box::new(page))
 }
 
-/// Begins the telemetry of this node's run. It comes before the drivers, whose facts would be dropped otherwise.
+/// Starts the telemetry for this run of the node. Must be called before the drivers start, or their trace events would
+/// be dropped.
 pub(in crate::node) fn start<E: Env>(context: &Arc<Context<E>>) {
     let identity = context.identity.get();
     let info = RunInfo {
@@ -65,7 +67,7 @@ async fn run<E: Env>(context: Arc<Context<E>>) {
     }
 }
 
-/// The counters of the process at one moment.
+/// The process's CPU and request counters at one point in time.
 struct Reading {
     at: Instant,
     cpu: Duration,
@@ -91,18 +93,20 @@ impl Reading {
     }
 }
 
-/// A neighbour that has missed its last call.
+/// The state of a neighbour that did not respond to the last telemetry request.
 enum Silence {
-    /// It has missed only the call at this time, which a busy node may do.
+    /// The neighbour has missed only one request, at the given time. That can happen to a busy node.
     Suspected(Instant),
     Reported,
 }
 
 #[derive(Default)]
+/// The neighbours that did not respond to the last telemetry request.
 struct Silences(BTreeMap<StoreId, Silence>);
 
 impl Silences {
-    /// The time and the words of an event, if the outcome of this call is one.
+    /// Records whether `store` has responded. Returns the time and text of a timeline event if the store has just
+    /// missed its second request in a row, or has recovered from that.
     fn judge(&mut self, now: Instant, store: StoreId, has_answered: bool) -> Option<(Instant, &'static str)> {
         let before = self.0.remove(&store);
         if has_answered {

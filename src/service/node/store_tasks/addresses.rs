@@ -1,7 +1,7 @@
-//! Lets the voters of a shard find each other without Prophet, which may fail before its next answer to a heartbeat.
+//! Lets the voters of a shard find each other without Prophet, which may fail before its next heartbeat response.
 //!
-//! Of two stores, the one that registered later has the addresses of the other on its disk. If they share a shard it
-//! sends "alive" there, and the other one asks back for the addresses that it lacks.
+//! Of any two stores, the one that registered later has persisted the other's addresses. If they share a shard, it
+//! sends `Alive` messages to the older store, which then requests the addresses that it lacks.
 
 use crate::{
     env::{Env, Identity, Network, Via},
@@ -11,8 +11,8 @@ use crate::{
     wire::{Body, ProphetReply, ProphetRequest, ShardOrder, ShardStep, StoreInfo},
 };
 
-/// Makes the addresses of all stores durable, before a new store takes part. False if Prophet does not answer, or if
-/// its leader does not list this store yet.
+/// Fetches and persists the addresses of all stores, which a new store must do before it participates. Returns `false`
+/// if Prophet does not respond, or if its leader does not list this store yet.
 pub(super) async fn save_all<E: Env>(context: &Context<E>) -> Result<bool, NodeError> {
     let Ok(ProphetReply::Cluster { stores, members, .. }) = context.router.prophet().ask(ProphetRequest::Cluster).await
     else {
@@ -23,10 +23,11 @@ pub(super) async fn save_all<E: Env>(context: &Context<E>) -> Result<bool, NodeE
     Ok(!context.saved.address_book().stores.is_empty())
 }
 
-/// Learns and saves the address of a new store before a shard gets a replica there. Otherwise the snapshot would wait
-/// for the next heartbeat of this store, and a copy of this folder could not ask that store whether it is old.
+/// Persists the address of each store on which `orders` place a replica, fetching it if needed. Otherwise the raft
+/// snapshot would have to wait for this store's next heartbeat, and a copy of this data directory could not ask the new
+/// store whether it is stale.
 ///
-/// Gives the orders that may be followed. Prophet repeats the others in its answer to a later heartbeat.
+/// Returns the orders that may be executed. Prophet repeats the others in a later heartbeat response.
 pub(super) async fn prepare_for<E: Env>(
     context: &Context<E>,
     mut orders: Vec<ShardOrder>,
@@ -49,8 +50,8 @@ pub(super) async fn prepare_for<E: Env>(
     Ok(orders)
 }
 
-/// Asks a store that has sent "alive" for its addresses, if it is new or has restarted, perhaps at other addresses.
-/// The next "alive" repeats a question that is lost.
+/// Requests the addresses of a store that has sent `Alive`, if that store is unknown or has restarted, possibly at new
+/// addresses. If the request is lost, the next `Alive` triggers it again.
 pub(in crate::node) fn ask_if_unknown<E: Env>(context: &Context<E>, sender: Identity, via: &Via) {
     let address_book = context.address_book();
     let is_known = address_book.stores.get(&sender.store).is_some_and(|known| {
@@ -63,8 +64,8 @@ pub(in crate::node) fn ask_if_unknown<E: Env>(context: &Context<E>, sender: Iden
     }
 }
 
-/// Sends the addresses of this node's store, once Prophet has taken them. Addresses that only this node claims could
-/// be those of an old copy of its folder.
+/// Responds with the addresses of this node's store, once Prophet has accepted them. Addresses that only this node
+/// claims could belong to a stale copy of its data directory.
 pub(in crate::node) fn answer<E: Env>(context: &Context<E>, via: &Via) {
     let own = context.address_book().stores.get(&context.identity.get().store).cloned();
     if let Some(own) = own {
@@ -72,11 +73,11 @@ pub(in crate::node) fn answer<E: Env>(context: &Context<E>, via: &Via) {
     }
 }
 
-/// Takes the addresses that a store has sent of itself.
+/// Adds the addresses that a store has sent about itself to the address book.
 pub(in crate::node) fn learn<E: Env>(context: &Context<E>, sender: Identity, store: StoreInfo) {
     let mut address_book = context.address_book();
     let known = address_book.stores.get(&store.id);
-    // Of an incarnation that is known already, Prophet's own word on state and load may be the newer one.
+    // Ignore an incarnation that is already known, because Prophet's information about its state and load may be newer.
     let is_news = known.is_none_or(|known| known.incarnation < store.incarnation);
     if is_news && (store.id, store.node) == (sender.store, sender.node) {
         probe!(Admission, known.is_none(), "a node learns of a new store from that store");

@@ -1,4 +1,5 @@
-//! Elections, counted for the log: a node has thousands of shards, and a line for each would hide all others.
+//! Aggregates leader changes for logging. A node has thousands of shards, so one line per election would drown out
+//! everything else.
 
 use std::collections::BTreeMap;
 
@@ -8,17 +9,17 @@ use crate::{
     types::{ShardId, StoreId},
 };
 
-/// The elections since the last line about them.
+/// Counts the leader changes since they were last logged.
 #[derive(Default)]
 pub(super) struct Elections {
-    /// The last leader of each shard with a replica on this node.
+    /// The last known leader of each shard that has a replica on this node.
     leaders: BTreeMap<ShardId, StoreId>,
     /// The number of shards that each store has taken over from another one.
     won: BTreeMap<StoreId, u64>,
 }
 
 impl Elections {
-    /// Counts the shards whose new leader is on another store than the last one.
+    /// Counts the shards in `change` whose leader has moved to a different store.
     pub fn count(&mut self, change: &StatusChange) {
         for shard in &change.gone {
             self.leaders.remove(shard);
@@ -33,7 +34,8 @@ impl Elections {
         }
     }
 
-    /// The number of shards for each new leader; `None` without an election since the last call.
+    /// Returns a summary of how many shards each store has taken over, and resets the counts. Returns `None` if no
+    /// leader has changed since the last call.
     pub fn take(&mut self, address_book: &AddressBook) -> Option<String> {
         let won = std::mem::take(&mut self.won).into_iter();
         let won: Vec<_> = won.map(|(store, shards)| format!("{shards} on {}", address_book.name_of(store))).collect();

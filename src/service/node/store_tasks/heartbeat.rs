@@ -1,4 +1,4 @@
-//! The store's calls to Prophet: registration, then heartbeats, whose answers carry orders.
+//! The store's calls to Prophet: registration, and then heartbeats, whose responses carry orders.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -24,17 +24,17 @@ use crate::{
     wire::{Activity, MembershipAsk, ProphetReply, ProphetRequest, ShardHeartbeat, StoreHeartbeat, StoreInfo},
 };
 
-/// The pause before another try to register.
+/// The delay between two attempts to register.
 const REGISTER_PAUSE: Duration = Duration::from_millis(300);
-/// A node that is not registered after this time logs the reason, and again after each pause.
+/// The time after which a node that is still unregistered logs the reason. The warning repeats every [`WARNING_PAUSE`].
 const UNREGISTERED_MAX: Duration = Duration::from_secs(10);
 const WARNING_PAUSE: Duration = Duration::from_secs(60);
 /// The interval at which free disk space is measured.
 const DISK_SPACE_INTERVAL: Duration = Duration::from_secs(1);
-/// The interval at which the address book is written if it has changed.
+/// The interval at which the address book is persisted if it has changed.
 const HOUSEKEEPING: Duration = Duration::from_secs(5);
 
-/// A question of the store to Prophet.
+/// A query from the store to Prophet, other than a heartbeat.
 #[derive(Debug)]
 pub(super) enum Ask {
     Membership(Vec<MembershipAsk>),
@@ -42,7 +42,7 @@ pub(super) enum Ask {
     Boundaries(Box<Activity>),
 }
 
-/// Connects a store to Prophet.
+/// The store's client for Prophet: registers the store, and sends its heartbeats and queries.
 #[derive(Clone)]
 pub(in crate::node) struct HeartbeatClient<E: Env> {
     pub context: Arc<Context<E>>,
@@ -52,7 +52,8 @@ pub(in crate::node) struct HeartbeatClient<E: Env> {
 }
 
 impl<E: Env> HeartbeatClient<E> {
-    /// Gets this store's cluster and id from Prophet. The folder keeps them for ever.
+    /// Returns this store's cluster id and store id, first registering with Prophet if it has none. The data directory
+    /// keeps both ids permanently.
     pub async fn register(&self) -> Result<(ClusterId, StoreId), NodeError> {
         let known = self.context.identity.get();
         if !known.store.is_none() {
@@ -62,7 +63,7 @@ impl<E: Env> HeartbeatClient<E> {
         loop {
             let request = ProphetRequest::Register(Box::new(self.first_info(StoreId::NONE, ClusterVersion::FIRST)));
             let answer = self.context.router.prophet().ask(request).await;
-            // Before that a member of Prophet has a better reason: it waits to found or to join.
+            // Until a Prophet node has a cluster, it reports a more precise reason: it is waiting to found or join one.
             let has_other_reason =
                 self.context.config.prophet.prophet_node && self.context.identity.get().cluster.is_none();
             if let (Err(why), false) = (&answer, has_other_reason) {
@@ -73,11 +74,14 @@ impl<E: Env> HeartbeatClient<E> {
                 Ok(ProphetReply::Registered { cluster, store, version }) => {
                     version.demand_supported()?;
                     check_cluster(self.folder.lock().await.record.cluster, cluster)?;
-                    // Prophet answers only members of the cluster. The node lets no client in until it knows the users.
+                    // Set the cluster id first, because Prophet responds only to nodes of its cluster. The node admits
+                    // no clients until it has fetched the users.
                     self.context.identity.set_cluster(cluster);
-                    // The users let clients in, and the store's id lets a restart skip this. Both need the version.
+                    // Persist the cluster version before the users and the store id. Knowing the users admits clients,
+                    // and having a store id lets a restart skip registration, so both need the version.
                     self.save_version(version).await?;
-                    // Without users it registers again, since a member that goes on alone may lack the registration.
+                    // If either fetch fails, register again: a Prophet member that continues alone after a recovery may
+                    // lack this registration.
                     if self.users.learn().await? && addresses::save_all(&self.context).await? {
                         self.registered(cluster, store, version).await?;
                         return Ok((cluster, store));
@@ -99,7 +103,8 @@ impl<E: Env> HeartbeatClient<E> {
     }
 
     async fn registered(&self, cluster: ClusterId, store: StoreId, version: ClusterVersion) -> Result<(), NodeError> {
-        // A store does not register again after a restart, so it would not inherit the allow-list again.
+        // Persist the allow-list first. A store does not register again after a restart, so it could not inherit the
+        // list a second time.
         moves::save(&self.context).await?;
         self.context.update_hello();
         let mut folder = self.folder.lock().await;
@@ -112,7 +117,8 @@ impl<E: Env> HeartbeatClient<E> {
         Ok(())
     }
 
-    /// This store before it runs, in a folder of this version.
+    /// Returns the [`StoreInfo`] of this store before it has any statistics. `folder` is the data directory's cluster
+    /// version.
     pub fn first_info(&self, store: StoreId, folder: ClusterVersion) -> StoreInfo {
         let heartbeat = self.context.config.replication.store_heartbeat_duration;
         self.info(store, folder, &StoreStats { heartbeat, ..StoreStats::default() })
@@ -130,7 +136,7 @@ impl<E: Env> HeartbeatClient<E> {
             build: self.context.build,
             folder,
             labels: self.context.config.labels.clone(),
-            // Zero until the disk was measured.
+            // The capacity is zero until the disk has been measured.
             capacity: if stats.capacity == 0 { 0 } else { self.context.config.capacity.unwrap_or(stats.capacity) },
             available: stats.available,
             shard_count: stats.shard_count,
@@ -139,7 +145,8 @@ impl<E: Env> HeartbeatClient<E> {
             ..StoreInfo::default()
         };
         self.context.status().set_disk_full(info.capacity > 0 && info.available == 0);
-        // A new folder has no version to hold, and Prophet would refuse the first one.
+        // Skip this before registration: a new data directory has no version to hold an upgrade at, and Prophet would
+        // reject the first version.
         if !store.is_none() {
             let version = self.context.address_book().version;
             self.context.status().upgrade.mark(&mut info, version);
@@ -149,7 +156,7 @@ impl<E: Env> HeartbeatClient<E> {
         info
     }
 
-    /// Sends the store's heartbeats. Ends when Prophet refuses this store.
+    /// Sends the store's heartbeats and applies the responses. Fails if Prophet rejects this store.
     pub async fn send_store_heartbeats(self, mut stats_sender: mpsc::Receiver<StoreStats>) -> Result<(), NodeError> {
         let mut is_answered = true;
         let mut warned = BTreeSet::new();
@@ -199,8 +206,9 @@ impl<E: Env> HeartbeatClient<E> {
         Ok(())
     }
 
-    /// The cluster has this version. A new leader of Prophet may not have heard of the newest one yet. It is written
-    /// down at once, so that a restarted node serves the same requests before Prophet answers.
+    /// Raises the known cluster version to `version`. It is never lowered, since a new Prophet leader may not know the
+    /// latest one yet. A new version is persisted immediately, so that a restarted node serves the same requests before
+    /// Prophet responds.
     async fn save_version(&self, version: ClusterVersion) -> Result<(), NodeError> {
         let has_risen = {
             let mut address_book = self.context.address_book();
@@ -214,7 +222,8 @@ impl<E: Env> HeartbeatClient<E> {
         Ok(())
     }
 
-    /// Writes a new version into the data folder. Its next heartbeat reports it to Prophet.
+    /// Raises the data directory's cluster version to `version`, and persists it. The next heartbeat reports it to
+    /// Prophet.
     async fn raise_folder(&self, version: ClusterVersion) -> Result<(), NodeError> {
         let mut folder = self.folder.lock().await;
         if folder.record.version < version {
@@ -225,7 +234,7 @@ impl<E: Env> HeartbeatClient<E> {
         Ok(())
     }
 
-    /// Logs a warning, once for each setting that differs from the cluster's in this node's file.
+    /// Logs one warning for each setting in this node's configuration that the cluster's settings override.
     fn warn_of_settings(&self, settings: &ClusterSettings, warned: &mut BTreeSet<&'static str>) {
         for warning in self.context.config.overruled(settings) {
             if warned.insert(warning.key) {
@@ -234,8 +243,8 @@ impl<E: Env> HeartbeatClient<E> {
         }
     }
 
-    /// Reports the calls to other nodes, and requests of them, that wait for an answer. Each heartbeat is an
-    /// occasion, since that of the store may always leave together with other calls.
+    /// Reports the number of pending outgoing and incoming calls to the simulator. Both kinds of heartbeat trigger a
+    /// report, because the store heartbeat may always coincide with other calls.
     fn report_calls(&self) {
         if !E::OBSERVES {
             return;
@@ -272,7 +281,8 @@ impl<E: Env> HeartbeatClient<E> {
         Ok(())
     }
 
-    /// Sends the store's questions to Prophet. The store repeats them if there is no answer.
+    /// Sends the store's queries to Prophet, and passes the responses back. The store retries a query that gets no
+    /// response.
     pub(super) async fn ask(self, mut asks: mpsc::Receiver<Ask>) {
         while let Some(ask) = asks.recv().await {
             match ask {
@@ -303,8 +313,8 @@ impl<E: Env> HeartbeatClient<E> {
         }
     }
 
-    /// Measures the disk's free space all the time, because other programs may write or delete. Keeps some space for
-    /// the next start.
+    /// Periodically reports the free disk space to the store, because other programs may write or delete files. Also
+    /// maintains the ballast file, which reserves space for the next start.
     pub async fn watch_disk_space(self) -> Result<(), NodeError> {
         loop {
             let (disk, folder) = (self.context.env.disk().clone(), self.context.config.dir_data.clone());
@@ -331,7 +341,8 @@ impl<E: Env> HeartbeatClient<E> {
         }
     }
 
-    /// Writes the address book when it has changed.
+    /// Periodically persists the address book, the fencing state and the data directory's fingerprint if they have
+    /// changed.
     pub async fn keep_house(self) -> Result<(), NodeError> {
         let mut fingerprint = moves::Fingerprint::new(&self.context)?;
         loop {

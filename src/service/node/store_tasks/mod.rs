@@ -1,4 +1,4 @@
-//! The task that drives the store, and those that work for it.
+//! The task that drives the store, and its supporting tasks.
 
 pub(super) mod addresses;
 mod elections;

@@ -1,4 +1,4 @@
-//! Sends the messages of a store, and its answer to the sender of each request.
+//! Delivers a store's output: messages to other nodes, responses to requests, and jobs for the node's other tasks.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -22,9 +22,11 @@ use crate::{
     wire::{Body, DataReply, RaftMessage, Response, ShardHeartbeat},
 };
 
-/// From so many sends of a turn on, the raft messages for a store share envelopes.
+/// The number of outgoing messages in a turn from which raft messages to the same store are batched into shared
+/// envelopes.
 const SHARED_FROM: Threshold<usize> = threshold!("shared-envelope-from", 8);
-/// Messages in such an envelope, and the bytes of one at most. Together they fit into the shortest frame.
+/// The maximum number of raft messages per shared envelope, and the maximum size in bytes of each. A full envelope fits
+/// into the smallest frame.
 const SHARED_MAX: Threshold<usize> = threshold!("shared-envelope-messages", 64);
 const SHARED_BYTES_MAX: Threshold<usize> = threshold!("shared-envelope-bytes", 8 << 10);
 
@@ -46,7 +48,7 @@ pub(super) struct Outbox<E: Env> {
 
 impl<E: Env> Outbox<E> {
     pub fn deliver(&mut self, sends: Vec<Send>) {
-        // The turn may have met a damaged value.
+        // The turn may have read a corrupt value.
         if self.context.engine.take_has_new_damage() {
             self.disk_state.begin_repair();
         }
@@ -64,7 +66,7 @@ impl<E: Env> Outbox<E> {
                     }
                 }
                 send => {
-                    // The messages to a store keep their order.
+                    // Send the pending batch first, so that the messages to a store stay in order.
                     if let Send::Raft { to, .. } | Send::Confirm { to, .. } | Send::Removed { to, .. } = send {
                         self.send_shared(to, shared.remove(&to).unwrap_or_default());
                     }
@@ -93,7 +95,8 @@ impl<E: Env> Outbox<E> {
             Send::ChunkAck { to, ack } => self.send_to_store(Channel::Raft, to, Body::ChunkAck(ack)),
             Send::Reply { ticket: store::Ticket(ticket), reply } => self.reply(ticket, reply),
             Send::Checkup { ticket, checkup } => self.checkups.answer(ticket.0, Some(*checkup)),
-            // A full queue means that Prophet is slow. Both heartbeats are sent again soon.
+            // A full queue means that Prophet is slow. Dropping either kind of heartbeat is fine, since it is soon sent
+            // again.
             Send::StoreHeartbeat(stats) => {
                 let StoreStats { shard_count, leader_count, capacity, available, .. } = stats;
                 self.context.metrics.replicas(shard_count, leader_count, stats.quarantined.len() as u64);
@@ -148,7 +151,7 @@ impl<E: Env> Outbox<E> {
         self.store.answer(ticket, Response::Data(reply));
     }
 
-    /// Sends to another store, if its address is known.
+    /// Sends `body` to another store, or drops it if the store's address is unknown.
     fn send_to_store(&self, channel: Channel, store: StoreId, body: Body) {
         let address_book = self.context.address_book();
         let address = address_book.stores.get(&store).map(|store| store.raft_address.clone());

@@ -17,7 +17,8 @@ use crate::{
     wire::{Answer, Frozen, Poll, RangeAnswer, RangeOp, Response},
 };
 
-/// Sends a frozen shard to the one that has the keys just before `start`, and passes the answer to the store.
+/// Spawns a task that sends the frozen shard `right` to its left neighbour, which owns the keys just before `start`,
+/// for merging. The response is passed back to the store.
 pub(super) fn absorb<E: Env>(
     context: &Arc<Context<E>>,
     store: &StoreMailbox<E>,
@@ -44,7 +45,7 @@ pub(super) fn absorb<E: Env>(
     });
 }
 
-/// A key shortly before `key`. Few boundaries lie between the two.
+/// Returns a key that sorts shortly before `key`, so that few shard boundaries lie between the two.
 fn key_before(key: &[u8]) -> Bytes {
     match key.split_last() {
         Some((last @ 1.., first)) => [first, &[last - 1], &[u8::MAX; 8]].concat().into(),
@@ -52,7 +53,7 @@ fn key_before(key: &[u8]) -> Bytes {
     }
 }
 
-/// Passes a poll to the store.
+/// Passes a watch poll to the store, or responds with an error if the store cannot accept it.
 pub(in crate::node) fn poll<E: Env>(store: &StoreMailbox<E>, reply_to: ReplyTo, poll: Box<Poll>) {
     let ticket = store.issue(reply_to);
     if !store.send(Input::Poll(Ticket(ticket), poll)) {

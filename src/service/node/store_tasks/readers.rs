@@ -1,5 +1,5 @@
-//! Runs the reads that would make a turn of the store wait for the disk, see `store::readers`. Each [`Lane`] has a
-//! queue of its own, so thousands of cold gets hold up no entry, and a backup holds up neither.
+//! Runs the reads that would make a turn of the store wait for the disk; see `store::readers`. Each [`Lane`] has its
+//! own queue, so thousands of uncached gets do not delay log entries, and a backup delays neither.
 
 use std::{
     sync::{
@@ -24,14 +24,15 @@ use crate::{
     types::Instant,
 };
 
-/// Jobs at once for requests, and as many for entries.
+/// The maximum number of concurrent read jobs for client requests. Log entries have a separate limit of the same size.
 const CLIENT_JOBS_MAX: usize = 16;
-/// The same for bulk work. Each of these has up to 64 reads under way.
+/// The maximum number of concurrent bulk read jobs. Each job has up to 64 reads in flight.
 const BULK_JOBS_MAX: usize = 4;
-/// If clients have waited for the disk too, a bulk job is followed by a rest of its own length, up to this.
+/// The maximum pause after a bulk job. If clients also needed the disk during the job, bulk work pauses for as long as
+/// the job took.
 const REST_MAX: Duration = Duration::from_millis(100);
 
-/// The queues of a store's reads. The store limits their lengths.
+/// Runs a store's disk reads in the background, with one queue per lane. The store bounds the queue lengths.
 #[derive(Clone)]
 pub(super) struct Readers<E: Env> {
     context: Arc<Context<E>>,
@@ -40,9 +41,9 @@ pub(super) struct Readers<E: Env> {
     requests: Arc<Semaphore>,
     entries: Arc<Semaphore>,
     bulk: Arc<Semaphore>,
-    /// Long scans take only a part of the places for requests.
+    /// Limits long scans to a share of the permits for requests.
     scans: Arc<Semaphore>,
-    /// The number of jobs for requests and entries so far.
+    /// The total number of jobs started for requests and entries. A bulk job uses it to detect client activity.
     client_jobs: Arc<AtomicU64>,
     watch: Watch,
 }
@@ -62,7 +63,7 @@ impl<E: Env> Readers<E> {
         }
     }
 
-    /// Runs `job`, and gives its result to the store.
+    /// Runs `job` in a new task, and sends its result to the store.
     pub fn begin(&self, job: Box<ReadJob>) {
         let (own, queued) = (self.clone(), self.context.env.now());
         self.context.env.spawn("read cold rows", async move {
@@ -82,7 +83,8 @@ impl<E: Env> Readers<E> {
         });
     }
 
-    /// Runs a read for a long scan, when its turn has come. `None` if its sender has given up by then.
+    /// Runs `read` for a long scan once permits are available. Returns `None` if the deadline `until` has passed by
+    /// then.
     pub async fn run<T: Send + 'static>(&self, until: Instant, read: impl FnOnce() -> T + Send + 'static) -> Option<T> {
         let _places = (self.scans.acquire().await, self.requests.acquire().await);
         if self.context.env.now() >= until { None } else { Some(self.offload(Lane::Requests, read).await) }

@@ -1,5 +1,5 @@
-//! Reads the long scans of a store in tasks of their own, so that they use other cores than the driver. A scan
-//! of cold rows waits for a reader thread, and meanwhile lets other scans pass.
+//! Runs a store's long scans in separate tasks, so that they use other cores than the driver. A scan of uncached rows
+//! waits for a reader thread, and lets other scans run in the meantime.
 
 use std::sync::Arc;
 
@@ -22,10 +22,11 @@ use crate::{
     wire::{DataReply, Refusal, Response},
 };
 
-/// Scans at once, where `limits.memory-max` has room for as many pages.
+/// The maximum number of concurrent scans. The actual limit is lower if `limits.memory-max` has no room for that many
+/// result pages.
 const RUNNING_MAX: u64 = 8;
 
-/// The scans that run, and those that wait for their turn.
+/// Runs long scans outside the driver, and limits how many are running or queued.
 #[derive(Clone)]
 pub(super) struct Scans<E: Env> {
     context: Arc<Context<E>>,
@@ -34,12 +35,12 @@ pub(super) struct Scans<E: Env> {
     readers: Readers<E>,
     places: Arc<Semaphore>,
     running: Arc<Semaphore>,
-    /// A scan reads on a thread of the runtime, where a disk can hang as well as in a turn.
+    /// The watchdog for scans. They read on a runtime thread, where the disk can hang just as it can in a turn.
     watch: Watch,
 }
 
 impl<E: Env> Scans<E> {
-    /// At most `waiting_max` scans are under way.
+    /// Creates a runner that accepts at most `waiting_max` scans at a time, counting both running and queued ones.
     pub fn new(
         context: Arc<Context<E>>,
         store: StoreMailbox<E>,
@@ -55,7 +56,8 @@ impl<E: Env> Scans<E> {
         Scans { watch: context.watched("the disk of scans"), context, store, disk_state, readers, places, running }
     }
 
-    /// Answers `scan`, or returns it to the store.
+    /// Starts `scan` in a new task, which either responds to it or hands it back to the store. Rejects the scan if too
+    /// many are pending.
     pub fn begin(&self, scan: Box<DetachedScan>) {
         let Ok(place) = self.places.clone().try_acquire_owned() else {
             return self.refuse(scan.ticket, Refusal::overloaded("too many scans wait in this store".into()));
@@ -66,7 +68,7 @@ impl<E: Env> Scans<E> {
         });
     }
 
-    /// Reads the page on this thread, if its rows are cached.
+    /// Reads the scan's page on the current thread. Returns [`ScanResult::Cold`] if its rows are not cached.
     async fn read_cached(&self, scan: &DetachedScan) -> ScanResult {
         let (underway, scanned_before) = (self.watch.begin(), rows_scanned());
         let (page, rows_scanned) = (scan.read(Patience::Fails), rows_scanned() - scanned_before);
@@ -99,12 +101,12 @@ impl<E: Env> Scans<E> {
             page = self.read_cached(&scan).await;
         }
         if let ScanResult::Cold = page {
-            // The caches are too small for this page.
+            // The caches are too small for this page, so do a blocking read on a reader thread.
             let read = readers.run(until, move || (scan.read(Patience::Waits), scan)).await;
             let Some(read) = read else { return self.refuse(ticket, Refusal::too_late()) };
             (page, scan) = read;
         }
-        // The view ends here, and not with this task.
+        // Drop the scan's engine view now, rather than when this task finishes.
         let mut request = { scan }.request;
         if context.engine.take_has_new_damage() {
             probe!(Overload, "a scan beside the turns meets a damaged value");
@@ -118,7 +120,8 @@ impl<E: Env> Scans<E> {
             return;
         };
         store.answer(ticket.0, Response::Data(DataReply::Done(page)));
-        // No limit counts the page until its receiver has it, so the next scan waits for that task.
+        // No memory limit accounts for the page until its receiver takes it, so let that task run before the next scan
+        // starts.
         context.env.let_others_run().await;
         drop(running);
     }

@@ -1,4 +1,4 @@
-//! The task of the store.
+//! The task that opens the store and runs its driver.
 
 use std::{future::poll_fn, pin::pin, sync::Arc, time::Duration};
 
@@ -26,9 +26,9 @@ use crate::{
     types::{Instant, ReplicaId},
 };
 
-/// Heartbeats that may wait for the answer to the one before.
+/// The maximum number of heartbeats that are queued while an earlier one is in flight.
 const HEARTBEATS_WAITING: usize = 8;
-/// Questions to Prophet that may wait.
+/// The maximum number of queued queries to Prophet.
 const ASKS_WAITING: usize = 256;
 
 /// The handles that the store and its tasks need.
@@ -38,9 +38,9 @@ pub(in crate::node) struct StoreTask<E: Env> {
     pub checkups: Checkups<E>,
     pub transactions: Arc<Transactions<E>>,
     pub disk_state: Arc<DiskState>,
-    /// The errors with which earlier runs have ended.
+    /// The corruption marker, which lists the read errors that ended earlier runs.
     pub mark: Option<Mark>,
-    /// Raised when the data folder is known to be no old copy.
+    /// Raised once the startup checks have found no sign that the data directory is a stale copy.
     pub may_start: Signal,
 }
 
@@ -61,7 +61,8 @@ pub(in crate::node) async fn run_store<E: Env>(task: StoreTask<E>) -> Result<(),
     if let Some(mark) = mark.filter(Mark::needs_witnesses) {
         store.avoid_damaged_pages(mark.shards(), mark.neighbours());
     } else {
-        // A prefetch reads the rows of neighbours too, so it could meet the page that the witnesses avoid.
+        // Use reader threads only if there are no witnesses. A prefetch also reads neighbouring shards' rows, so it
+        // could hit the corrupt page that the witnesses avoid.
         store.use_readers();
     }
     if !E::OBSERVES {
@@ -113,9 +114,11 @@ pub(in crate::node) async fn run_store<E: Env>(task: StoreTask<E>) -> Result<(),
     };
     let deliver = move |_: &Store, sends| outbox.deliver(sends);
     let mut driver = pin!(drive(context.env.clone(), context.engine.clone(), store, &mut inbox, setup, deliver));
-    // The driver is one task, so the time within its polls is the share of one core that it cannot exceed.
+    // Measure the time spent polling the driver. It is a single task, so it is saturated when that time reaches 100% of
+    // one core.
     let store = poll_fn(|task| {
-        // The CPU time comes first: the kernel may preempt a thread in that call, and the wait would count as busy.
+        // Read the CPU time before the clock. The kernel may preempt the thread in that call, and the wait would count
+        // as busy time.
         let (cpu_before, began) = (context.env.thread_cpu_time(), context.env.now());
         let polled = driver.as_mut().poll(task);
         context.metrics.driver_ran(context.env.now().since(began), context.env.thread_cpu_time() - cpu_before);
@@ -125,7 +128,7 @@ pub(in crate::node) async fn run_store<E: Env>(task: StoreTask<E>) -> Result<(),
     store.fork().map_or(Ok(()), |fork| Err(refusal::forked(&context.config, fork)))
 }
 
-/// The settings of the cluster as this node heard them last. Without any it splits no shard.
+/// Returns the last known cluster settings. If there are none, returns the configured ones with splits disabled.
 fn last_settings<E: Env>(context: &Context<E>) -> ClusterSettings {
     let known = context.address_book().settings.clone();
     known.unwrap_or_else(|| ClusterSettings { shard_capacity: u64::MAX, ..context.config.cluster.clone() })
@@ -144,7 +147,7 @@ impl Driven for Store {
         self.fork().is_some()
     }
 
-    /// One commit may use up most of the free space.
+    /// Reports the free disk space after every commit, because a single commit may use up most of it.
     fn space(Space { capacity, available }: Space) -> Option<Input> {
         Some(Input::Space { capacity, available })
     }

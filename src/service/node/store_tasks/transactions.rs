@@ -1,4 +1,4 @@
-//! The tasks and timers that a store needs for transactions and cuts.
+//! The tasks and timers that a store needs for transactions and consistent snapshots.
 
 use std::sync::Arc;
 
@@ -13,7 +13,8 @@ use crate::{
     wire::{CutId, CutReply, CutStep, Response},
 };
 
-/// Ends a transaction that has locked keys of this node's store, unless its coordinator works on it.
+/// Spawns a task that resolves a transaction with overdue locks in this store, unless its coordinator is still working
+/// on it.
 pub(super) fn look_after<E: Env>(
     context: &Context<E>,
     transactions: &Arc<Transactions<E>>,
@@ -27,7 +28,8 @@ pub(super) fn look_after<E: Env>(
     });
 }
 
-/// Passes a step of a cut to the store, and tells it when half of a pause is over, and all of it.
+/// Passes a step of a consistent snapshot to the store. For a pause, also starts a timer that notifies the store at the
+/// halfway point and at the end.
 pub(in crate::node) fn step_cut<E: Env>(
     context: &Context<E>,
     store: &StoreMailbox<E>,
@@ -47,7 +49,7 @@ pub(in crate::node) fn step_cut<E: Env>(
     }
     let ticket = store.issue(reply_to);
     if !store.send(Input::Cut(Ticket(ticket), cut, Box::new(step))) {
-        // A store that has not started leads no shard, and has no view.
+        // A store that has not started leads no shard, so it holds no part of the consistent snapshot.
         let is_started = store.was_opened();
         let reply = if is_started { CutReply::Later("the inbox of a store is full".into()) } else { CutReply::Over };
         store.answer(ticket, Response::Cut(reply));

@@ -1,9 +1,9 @@
-//! Keeps the users of the cluster on this node, and with them all other decisions of administrators: a member of
-//! Prophet that goes on alone gets them back from here.
+//! Keeps a local copy of the cluster's *policy*: its users and all other decisions of administrators. A Prophet member
+//! that continues alone after a recovery restores the policy from these copies.
 //!
-//! Invariant: users and settings never go back. Prophet's leader asks a majority before it sends them, this node has one
-//! question under way at a time and takes no older stamp, and no request is served by a list that a restart would
-//! forget (asserted, check `access`).
+//! Invariant: users and settings never revert to an older state. Prophet's leader checks with a quorum before it sends
+//! them, this node has only one fetch in flight and accepts no older stamp, and no request is authorized by a user list
+//! that a restart would lose (asserted, check `access`).
 
 use std::{
     sync::{
@@ -28,36 +28,38 @@ use crate::{
     wire::{Policy, ProphetReply, ProphetRequest, StoreOrders},
 };
 
-/// The interval at which Prophet is asked whether the users have changed.
+/// The interval at which Prophet is polled for changes to the users and settings.
 const INTERVAL: Duration = Duration::from_secs(5);
-/// The same while the node serves no client because the first administrator is missing.
+/// The polling interval while the node serves no clients because the first administrator does not exist yet.
 const FIRST_ADMIN_INTERVAL: Duration = Duration::from_millis(100);
 
 const UNTRUSTED: &str = "the cluster has users and several nodes, but neither TLS nor security.trusted-networks, so it \
     refuses new nodes and new data directories. Before you add a node or replace a disk, start all nodes with --secret, \
     or set that key on all nodes";
 
+/// Fetches the cluster's users and settings from Prophet, persists them and puts them into effect.
 pub(in crate::node) struct Users<E: Env> {
     context: Arc<Context<E>>,
     access: Arc<Access>,
-    /// The decisions of administrators, as Prophet sent them last.
+    /// The policy (users and settings) that Prophet sent last.
     policy: Mutex<Option<Policy>>,
-    /// The stamp of the policy whose users serve requests. It follows that of `policy` when the disk has the policy.
+    /// The stamp of the policy whose users currently authorize requests. It catches up with the stamp of `policy` once
+    /// that policy is durable.
     stamp_in_use: AtomicU64,
-    /// Held from a question for the policy until its answer is in use, so that older users never
-    /// overwrite newer ones.
+    /// Held from the start of a policy fetch until the result is in effect, so that older users never overwrite newer
+    /// ones.
     question: AsyncMutex<()>,
 }
 
 impl<E: Env> Users<E> {
-    /// `policy` is that of the data folder.
+    /// Starts from `policy`, the policy that is stored in the data directory.
     pub fn new(context: Arc<Context<E>>, access: Arc<Access>, policy: Option<Policy>) -> Arc<Self> {
         let stamp_in_use = AtomicU64::new(policy.as_ref().map_or(0, |policy| policy.stamp));
         Arc::new(Users { context, access, policy: Mutex::new(policy), stamp_in_use, question: AsyncMutex::new(()) })
     }
 
-    /// Whether requests are served by the users of the policy with this stamp, or by later ones. If not, Prophet is
-    /// asked at once.
+    /// Returns whether the policy with this `stamp`, or a later one, is in effect on this node. If not, triggers an
+    /// immediate fetch from Prophet.
     pub fn knows_policy(&self, stamp: u64) -> bool {
         let knows = self.stamp_in_use.load(Ordering::Acquire) >= stamp;
         if !knows {
@@ -66,12 +68,12 @@ impl<E: Env> Users<E> {
         knows
     }
 
-    /// The decisions of administrators, if this node has them.
+    /// Returns the cluster's policy (users and settings), if this node has received one.
     pub fn policy(&self) -> Option<Policy> {
         self.policy.lock().expect("no holder panics").clone()
     }
 
-    /// Asks for the users again and again.
+    /// Polls Prophet for changes to the policy until the node stops.
     pub async fn keep(self: Arc<Self>) -> Result<(), NodeError> {
         loop {
             self.learn().await?;
@@ -81,15 +83,16 @@ impl<E: Env> Users<E> {
         }
     }
 
-    /// Tells `ctl status` if Prophet would refuse a new node. A cluster gets there by an upgrade or by a restore.
+    /// Sets a warning for `ctl status` if Prophet would reject new nodes because the network is untrusted. An upgrade
+    /// or a restore can leave a cluster in that state.
     fn report_untrusted_network(&self) {
         let stores = self.context.address_book().stores.values().filter(|store| !store.state.is_gone()).count();
         let is_untrusted = stores > 1 && self.access.has_users() && !self.context.config.security.trusts_peers();
         mistakes::doubt(&self.context, "trusted networks", is_untrusted.then_some(UNTRUSTED));
     }
 
-    /// Puts the settings of this node's policy into `orders`. The answer to a heartbeat may come from a deposed leader, so
-    /// other settings in it are only a reason to ask for the policy.
+    /// Replaces the settings in `orders` with those of this node's policy. A heartbeat response may come from a deposed
+    /// leader, so different settings in it only trigger a fetch of the policy.
     pub async fn confirm_settings(&self, orders: &mut StoreOrders) -> Result<(), NodeError> {
         if self.policy().is_none_or(|policy| policy.settings != *orders.settings) {
             self.learn().await?;
@@ -100,7 +103,8 @@ impl<E: Env> Users<E> {
         Ok(())
     }
 
-    /// Gets the users. False if Prophet does not answer.
+    /// Fetches the policy from Prophet, and puts its users into effect. Returns `false` if Prophet does not respond or
+    /// sends an outdated policy.
     pub async fn learn(&self) -> Result<bool, NodeError> {
         let _question = self.question.lock().await;
         let known = self.access.users().map(|users| User::hash_all(&users));
@@ -108,7 +112,8 @@ impl<E: Env> Users<E> {
         let request = ProphetRequest::Policy { known: stamp };
         planted!(ListenToGivenUp, let stamp = 0);
         let users = match self.context.router.prophet().ask(request).await {
-            // Members that were given up have a majority of their own, and a node that does not know it may forward to them.
+            // Ignore an older policy. Members that were given up may still form their own quorum, and a node that is
+            // unaware of this may relay the request to them.
             Ok(ProphetReply::Policy(Some(policy))) if policy.stamp < stamp => {
                 log::warn!(
                     sent = policy.stamp,
@@ -132,10 +137,11 @@ impl<E: Env> Users<E> {
         Ok(true)
     }
 
-    /// Makes the policy durable, and gives its users.
+    /// Persists `policy`, and returns its users.
     async fn keep_policy(&self, policy: Policy) -> Result<Vec<User>, NodeError> {
         invariant!(self.policy().is_none_or(|known| known.stamp <= policy.stamp), "users and settings go back");
-        // A census during the write must get it too, since this node is about to go by it.
+        // Store the policy in memory before the write. This node is about to enforce it, so an inventory taken during
+        // the write must include it.
         *self.policy.lock().expect("no holder panics") = Some(policy.clone());
         save_policy(&self.context.env, &self.context.engine, &policy).await?;
         self.context.env.observe(&Fact::PolicyKnown { stamp: policy.stamp });
