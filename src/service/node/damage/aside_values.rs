@@ -1,9 +1,9 @@
-//! Finds long values in the [files that were set aside](crate::node::data::damaged_files). A node whose files cannot be opened
-//! gives them up without asking, so they may have the last sound copy of a value. A node with a damaged page searches
-//! its own file in the same way, since that page may be the one that points to the value.
+//! Searches [quarantined files](crate::node::data::damaged_files) for long values. A node whose files cannot be opened
+//! abandons them without consulting its peers, so they may hold the last intact copy of a value. A node with a corrupt
+//! page searches its live value log in the same way, because that page may be the one that points to the value.
 //!
-//! A search reads the whole files, which may take longer than a peer waits. So it runs apart for all values that were
-//! asked for, and the peer's next try gets the result.
+//! A search reads the whole files, which may exceed a peer's timeout. So it runs in the background for all requested
+//! values together, and the peer gets the result when it retries.
 
 use std::{
     collections::BTreeMap,
@@ -24,48 +24,51 @@ use crate::{
     shard::head_of,
 };
 
-/// Values whose search is remembered.
+/// The maximum number of values whose search state is remembered.
 const VALUES_MAX: usize = 65_536;
-/// Bytes that are read at once.
+/// The number of bytes that a search reads at a time.
 const PIECE_BYTES: u64 = 1 << 20;
 
-/// A file, and the bytes in it that follow the head of a [`ValueId`].
+/// Where a value was found: the file, and the byte range of the part that follows the header in its [`ValueId`].
 type Location = (PathBuf, Range<u64>);
 
-/// The answer to a question for a value.
+/// The result of looking up a value in a value log.
 pub(super) enum Lookup {
     Found(Bytes),
     Missing,
-    /// The files may have it.
+    /// The search has not finished or has failed, so the files may still hold the value.
     Undecided,
 }
 
 #[derive(Default)]
 struct State {
-    /// Values that the next search looks for.
+    /// The values that the next search will look for.
     wanted: Vec<ValueId>,
-    /// All values that were asked for: `None` until their search has ended, and then where they were found.
+    /// The state of every requested value: `None` until its search has finished, and then its location if it was found.
     results: BTreeMap<ValueId, Option<Option<Location>>>,
     is_searching: bool,
 }
 
-/// The searches of a node. Cheap to clone.
+/// Searches value logs for values by their hash, and caches the results. Cheap to clone.
 #[derive(Clone, Default)]
 pub(super) struct AsideValues(Arc<Mutex<State>>);
 
 impl AsideValues {
-    /// Gives the result of the search for a value in the files that were set aside, or begins that search.
+    /// Looks up a value in the quarantined files. Returns the result of an earlier search, or starts a search and
+    /// returns [`Lookup::Undecided`].
     pub async fn look_up<E: Env>(&self, env: &E, config: &Config, id: ValueId) -> Lookup {
         let Ok(paths) = DamagedFiles::new(env, config).values_aside() else { return Lookup::Undecided };
         self.look_up_in(env, paths, id).await
     }
 
-    /// The same for the file that is in use.
+    /// Looks up a value in the live value log. Returns the result of an earlier search, or starts a search and returns
+    /// [`Lookup::Undecided`].
     pub async fn look_up_own<E: Env>(&self, env: &E, config: &Config, id: ValueId) -> Lookup {
         let path = config.dir_data.join(STORE_FILE).with_extension("values");
         let lookup = self.look_up_in(env, vec![path], id.clone()).await;
         if let Lookup::Found(_) = lookup {
-            // The value may have moved since the search. Then the peer refuses these bytes, and asks again.
+            // Do not cache the location, because the value may have moved since the search. The peer then rejects these
+            // bytes and retries.
             self.state().results.remove(&id);
         }
         lookup
@@ -97,7 +100,7 @@ impl AsideValues {
         }
     }
 
-    /// Queues a value. Says whether the caller has to start the search.
+    /// Queues a value for the next search. Returns whether the caller must start the search task.
     fn want(&self, id: ValueId) -> bool {
         let mut state = self.state();
         if state.results.len() == VALUES_MAX {
@@ -119,7 +122,7 @@ impl AsideValues {
             for id in wanted {
                 match &found {
                     Ok(found) => state.results.insert(id.clone(), Some(found.get(&id).cloned())),
-                    // The peer's next try searches again.
+                    // Forget the value, so that the peer's next request starts a new search.
                     Err(_) => state.results.remove(&id),
                 };
             }

@@ -1,5 +1,5 @@
 //! Keeps `store.peers` up to date. The file exists while the cluster is built to survive the loss of this node, and
-//! names the nodes to ask when the engines cannot be opened. Release 0.1.3 leaves it empty, and reads only its name.
+//! lists the nodes to contact if the engines cannot be opened. A file written by release 0.1.3 is empty.
 
 use std::sync::Arc;
 
@@ -14,6 +14,7 @@ use crate::{
     },
 };
 
+/// Periodically writes or deletes `store.peers`, according to whether the cluster can survive the loss of this node.
 pub(in crate::node) async fn keep<E: Env>(context: Arc<Context<E>>) -> Result<(), NodeError> {
     let files = DamagedFiles::new(&context.env, &context.config);
     let (mut has_file, mut saved) = (files.has_peers()?, files.contacts());
@@ -43,7 +44,7 @@ fn contacts<E: Env>(context: &Context<E>) -> Contacts {
     Contacts { cluster, store, addresses: in_use.map(|store| store.client_address.clone()).collect() }
 }
 
-/// Whether the cluster is built to survive the loss of this node; `None` while that is not known.
+/// Returns whether the cluster is built to survive the loss of this node, or `None` while its settings are unknown.
 fn can_be_refilled<E: Env>(context: &Context<E>) -> Option<bool> {
     let (book, own) = (context.address_book(), context.identity.get().node);
     let replicas = book.settings.as_ref()?.max_replicas;

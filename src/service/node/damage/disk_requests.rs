@@ -1,4 +1,4 @@
-//! Answers the questions of other nodes about this node's disk.
+//! Handles requests about this node's disk: reports, verifications, and copies of values for repairs.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -24,6 +24,7 @@ use crate::{
     wire::{DiskReply, DiskReport, DiskRequest, Response, Verification},
 };
 
+/// Handles the [`DiskRequest`]s that this node receives.
 #[derive(Clone)]
 pub(in crate::node) struct DiskRequests<E: Env> {
     pub context: Arc<Context<E>>,
@@ -32,7 +33,7 @@ pub(in crate::node) struct DiskRequests<E: Env> {
 }
 
 impl<E: Env> DiskRequests<E> {
-    /// Answers the question of a node.
+    /// Handles `request`, and sends the response to `reply_to`.
     pub fn ask(&self, reply_to: ReplyTo, request: DiskRequest) {
         let (state, ticket) = (&*self.disk_state, self.store.issue(reply_to));
         let wants_hashes = request == DiskRequest::Hashes;
@@ -55,7 +56,8 @@ impl<E: Env> DiskRequests<E> {
             DiskRequest::Report | DiskRequest::Hashes => {}
         }
         if !self.store.send(store::Input::Examine(store::Ticket(ticket), wants_hashes)) {
-            // Without Prophet a node that has set files aside gets no store, and a recovery's preview asks for them.
+            // Report quarantined files even without a running store. Without Prophet such a node cannot register a new
+            // store, and the preview of a recovery needs to know about the files.
             state.report().has_files_aside =
                 DamagedFiles::new(&self.context.env, &self.context.config).has_files_aside().unwrap_or(false);
             let report = DiskReport { store: self.context.identity.get().store, ..DiskReport::default() };
@@ -63,16 +65,16 @@ impl<E: Env> DiskRequests<E> {
         }
     }
 
-    /// Adds the node's own part to the store's `reply`.
+    /// Sends `reply`. A disk report from the store is first completed with the node's own part.
     pub fn answer(&self, ticket: u64, mut reply: DiskReply) {
         if let DiskReply::Report(report) = &mut reply {
             let DiskReport { store, drops_entries, stalls, .. } = std::mem::take(&mut **report);
             let mut own = self.disk_state.report().clone();
-            // A scrub under way checks that block again.
+            // Report a corrupt block only if no verification is in progress, because that checks the block again.
             if own.damaged_file.is_none() && own.verification.as_ref().is_none_or(|scrub| scrub.is_done) {
                 own.damaged_file = self.disk_state.wrong_block(&self.context.engine);
             }
-            // The repair may not have seen the last ones yet.
+            // The repair task may not have seen the most recently found corrupt values yet.
             let damaged = own.damaged.max(self.context.engine.damaged_count() as u64);
             **report = DiskReport { store, drops_entries, stalls, damaged, ..own };
         }
@@ -100,7 +102,8 @@ impl<E: Env> DiskRequests<E> {
             buggify!(E, Damage, "value-copy-late");
             let engine = self.context.engine.clone();
             let id = ValueId { key: key.clone(), hash, head: Bytes::copy_from_slice(head_of(&start)) };
-            // The tree comes second, since a damaged page ends the node. It waits with its refill for this very repair.
+            // With a corrupt file, search the value log before the tree, because reading a corrupt page makes the node
+            // exit. The node's own refill is waiting for this very repair.
             let has_damage = self.disk_state.has_damaged_file();
             planted!(MissCopyBehindDamage, let has_damage = false);
             if has_damage {
@@ -130,11 +133,14 @@ impl<E: Env> DiskRequests<E> {
     }
 }
 
-/// A report says neither that this node has a copy, nor that it has none.
+/// Returns the reply for "undecided": an empty report, which claims neither that this node has a copy nor that it has
+/// none.
 fn undecided() -> DiskReply {
     DiskReply::Report(Box::default())
 }
 
+/// Looks for a copy of a peer's corrupt value in the stored rows and in the raft log, and returns the reply for the
+/// peer.
 fn find_copy(
     engine: &Engine,
     disk_state: &DiskState,
@@ -149,7 +155,7 @@ fn find_copy(
         Ok(Some(copy)) => return Ok(DiskReply::Copy(copy)),
         Ok(None) => false,
         Err(error @ EngineError::DamagedValue(_)) => {
-            // After a mere read error this node may still have the last copy.
+            // After a mere read error, this node may still have the last copy.
             let is_sought = |value: &DamagedValue| value.key == key;
             if engine.damaged_values().into_iter().filter(is_sought).any(|value| !engine.is_destroyed(&value)) {
                 return Err(error);
@@ -158,26 +164,28 @@ fn find_copy(
         }
         Err(error) => return Err(error),
     };
-    // The view follows the search, so its index shows each replacement that has hidden the row from it.
+    // Take the view after the search, so that its applied index covers every overwrite that could have hidden the row
+    // from the search.
     let view = engine.view();
     let followed = StoredReplica::shard_to_follow(&view, shard, key)?;
     let blocked_by = match store::rehearse(&view, followed, key, hash, start)? {
         Rehearsed::Found(copy) => return Ok(DiskReply::Copy(copy)),
         Rehearsed::Missing { blocked_by } => blocked_by,
     };
-    // A transaction that waits here for the repair of one key may write the last copy of another.
+    // A transaction that is blocked here on the repair of one key may write the last copy of another.
     let search = |key: &[u8]| disk_state.searches().get(key).copied();
     if blocked_by.iter().any(|key| search(key) != Some(Search::InVain)) {
         disk_state.begin_repair();
         return Ok(undecided());
     }
-    // Only this node can tell that a parent has yet to split. A replica that cannot apply its log never will.
+    // Only this node can tell that the parent shard has yet to apply the split. A replica that cannot apply its log
+    // never will.
     let will_split = followed != shard && blocked_by.is_empty() && !disk_state.has_damaged_file();
     planted!(LoseValueOfLaggard, let will_split = false);
     let has_other = match view.get(Table::Data, key) {
-        // The log of the asking node may be too short to show that.
+        // A lagging replica may still compute the value. The requester's log may be too short for it to detect that.
         Err(EngineError::DamagedValue(_)) if search(key) == Some(Search::AwaitsReplica) => return Ok(undecided()),
-        // Otherwise a later entry has replaced the damaged copy.
+        // Report a corrupt copy only if it is still the current row. Otherwise a later entry has replaced it.
         Err(EngineError::DamagedValue(_)) if is_also_damaged => return Ok(DiskReply::AlsoDamaged),
         Err(EngineError::DamagedValue(_)) => false,
         row => row?.is_some(),

@@ -1,4 +1,4 @@
-//! The state of a node's disk, as its repairs and scrubs report it.
+//! The state of a node's disk, shared by the tasks that scrub and repair it.
 
 use std::{
     collections::BTreeMap,
@@ -15,33 +15,34 @@ use crate::{
     wire::DiskReport,
 };
 
-/// The result of a search for a copy of a damaged value.
+/// The outcome of asking all replicas for a copy of a corrupt value, when none of them had one.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Search {
-    /// No replica can come to have one.
+    /// No replica has a copy or can obtain one.
     InVain,
-    /// A replica that is behind may compute one from entries that this node's log still has.
+    /// A lagging replica may still compute the value from entries that this node's log retains.
     AwaitsReplica,
 }
 
-/// The state that these tasks share.
+/// The disk report and the signals that the repair, scrub and data directory tasks share.
 #[derive(Default)]
 pub(in crate::node) struct DiskState {
-    /// Without the store's part.
+    /// The node's part of the disk report. The store adds its own part on request.
     report: Mutex<DiskReport>,
-    /// The last search for each damaged value that every replica has answered, and none with a copy.
+    /// The outcome of the last search for each corrupt value, by key. A key is listed only if every replica has
+    /// responded, and none with a copy.
     searches: Mutex<BTreeMap<Bytes, Search>>,
     pub(super) wake_repair: Notify,
-    /// Whether an administrator has given up the lost values.
+    /// Whether an administrator has asked to delete the lost values.
     pub(super) must_discard: AtomicBool,
     pub(super) store_started: Notify,
-    /// Begins a scrub at full speed.
+    /// Wakes the scrub task to start a verification, which is a scrub at full speed.
     pub(super) wake_scrub: Notify,
     pub(super) must_verify: AtomicBool,
     pub(super) aside_values: AsideValues,
-    /// The searches in the file of values that is in use, beside a damaged page.
+    /// Searches the live value log, which is needed while the tree has a corrupt page.
     pub(super) own_values: AsideValues,
-    /// Prophet's engine, if the folder has one.
+    /// Prophet's engine, if the data directory has one.
     pub(super) prophet: Option<Engine>,
 }
 
@@ -50,12 +51,12 @@ impl DiskState {
         DiskState { prophet, ..DiskState::default() }
     }
 
-    /// A read has met a damaged value, which the engine lists now.
+    /// Wakes the repair task after a read has found a corrupt value, which the engine has added to its list.
     pub fn begin_repair(&self) {
         self.wake_repair.notify_one();
     }
 
-    /// The store runs, and can answer for its replicas.
+    /// Signals that the store is running and can respond for its replicas.
     pub fn note_start_of_store(&self) {
         self.store_started.notify_one();
     }
@@ -72,17 +73,17 @@ impl DiskState {
         self.searches.lock().expect("no holder panics")
     }
 
-    /// The engines of the folder, with the names of their files.
+    /// Returns the data directory's engines, each with the name of its data file.
     pub(super) fn engines<'a>(&'a self, store: &'a Engine) -> impl Iterator<Item = (&'static str, &'a Engine)> {
         std::iter::once((STORE_FILE, store)).chain(self.prophet.as_ref().map(|prophet| (PROPHET_FILE, prophet)))
     }
 
-    /// The error that has ended the engine of the `store`, or that of Prophet.
+    /// Returns the fatal error of the `store`'s engine or of Prophet's, if either has failed.
     pub(super) fn first_error(&self, store: &Engine) -> Option<EngineError> {
         self.engines(store).find_map(|(_, engine)| engine.check().err())
     }
 
-    /// Names a wrong block that a scrub has found, and that stays for lack of space.
+    /// Describes a corrupt block that a scrub has found, and whose repair is waiting for disk space.
     pub(super) fn wrong_block(&self, store: &Engine) -> Option<String> {
         let (name, bytes) = self.engines(store).find_map(|(name, engine)| Some((name, engine.space_for_rewrite()?)))?;
         Some(format!(

@@ -1,6 +1,7 @@
-//! Performs the actions of the folder's [`FolderLife`], one at a time, and tells it their results. It decides nothing.
+//! Executes the actions of the data directory's [`FolderLife`] one at a time, and feeds their results back. All
+//! decisions are made by that state machine.
 //!
-//! It opens the engines before the node starts, and then runs as one of its tasks.
+//! The keeper opens the engines before the node starts, and then runs as one of the node's tasks.
 
 use std::{future::pending, sync::Arc};
 
@@ -27,16 +28,17 @@ use crate::{
     types::{ClusterId, ClusterVersion, StoreId},
 };
 
+/// Drives the data directory's lifecycle state machine, and performs the I/O that it requests.
 pub(in crate::node) struct FolderKeeper<E: Env> {
     env: E,
     config: Config,
     files: DamagedFiles<E::Disk>,
     life: FolderLife,
-    /// As of the last step.
+    /// The data directory's status as of the last step.
     local: Local,
 }
 
-/// Asks the cluster on behalf of the folder's store.
+/// Surveys and verifies the cluster on behalf of the data directory's store.
 struct Asker<E: Env> {
     router: Router<E>,
     cluster: ClusterId,
@@ -49,12 +51,12 @@ impl<E: Env> FolderKeeper<E> {
         FolderKeeper { env: env.clone(), config: config.clone(), files, life, local }
     }
 
-    /// The errors with which earlier runs have ended.
+    /// Returns the corruption marker, which lists the read errors that ended earlier runs.
     pub fn mark(&self) -> Option<&Mark> {
         self.life.mark()
     }
 
-    /// The open folder; `None` if the node was stopped while its disk failed.
+    /// Opens the data directory. Returns `None` if the node was stopped while it was dealing with a disk error.
     pub async fn open(&mut self, build: ClusterVersion, stop: &Stop) -> Result<Option<Folder>, NodeError> {
         let lock = SharedLock::new(folder::lock(self.env.disk(), &self.config.dir_data)?);
         let (mut event, mut asker) = (Event::Done, None);
@@ -79,7 +81,8 @@ impl<E: Env> FolderKeeper<E> {
         }
     }
 
-    /// Ends only with the error that ends the node. `failure` brings the first error of a task that shows damage.
+    /// Drives the lifecycle while the node runs, and returns only with the error that makes the node exit. `failure`
+    /// delivers the first task error that indicates corruption.
     pub async fn run(
         mut self,
         context: Arc<Context<E>>,
@@ -104,12 +107,13 @@ impl<E: Env> FolderKeeper<E> {
                 Ok(action) => action,
                 Err(error) => return error,
             };
-            // Before the action: a survey is safe only if the others can see that this node wants to leave.
+            // Publish before executing the action, because a survey is safe only if the other nodes can see that this
+            // one wants to leave.
             self.publish(&context, &disk_state);
         }
     }
 
-    /// Puts the state of the folder into the node's report on its disk.
+    /// Copies the data directory's state into the node's disk report.
     pub fn publish(&self, context: &Context<E>, disk_state: &DiskState) {
         let own = self.life.report();
         context.metrics.damaged_files(own.damaged_file.is_some());
@@ -120,14 +124,15 @@ impl<E: Env> FolderKeeper<E> {
         report.has_files_aside = self.local.has_files_aside;
     }
 
-    /// The next action; an exit as an error.
+    /// Feeds `event` to the state machine, and returns the next action. An exit action is returned as an error.
     fn step(&mut self, event: Event, has_failed_engine: bool) -> Result<Action, NodeError> {
         let space = self.env.disk().space(&self.config.dir_data);
         let is_short_of_space = space.is_ok_and(|space| space.available < 2 * self.config.limits.disk_reserve);
         let names = match self.files.look() {
             Ok(names) => names,
             Err(error) if self.life.state() == State::Closed => return Err(error),
-            // A lack of file descriptors must not end a node that a majority may need. The names seldom change.
+            // Reuse the last listing, since the file names rarely change. Running out of file descriptors must not stop
+            // a node that a quorum may need.
             Err(_) => self.local,
         };
         self.local = Local { has_failed_engine, is_short_of_space, ..names };
@@ -142,7 +147,7 @@ impl<E: Env> FolderKeeper<E> {
     async fn change_files(&self, action: Action) -> Result<Event, NodeError> {
         buggify!(E, Refills, "file-change-late");
         match action {
-            // The damage is the cause of the exit, also if the disk then refuses the mark.
+            // If writing the marker fails, report the corruption as the cause of the exit rather than the write error.
             Action::SaveMark(mark) => self
                 .files
                 .save_mark(&mark)
@@ -160,7 +165,7 @@ impl<E: Env> FolderKeeper<E> {
         Ok(Event::Done)
     }
 
-    /// Performs an action of a node whose engines do not open. It keeps its connections in `asker`.
+    /// Executes an action while the engines cannot be opened. `asker` caches the connections between calls.
     async fn perform_unopened(&self, action: Action, asker: &mut Option<Asker<E>>) -> Event {
         if let Action::Sleep(pause) = action {
             self.env.sleep(pause).await;
@@ -168,7 +173,7 @@ impl<E: Env> FolderKeeper<E> {
         }
         let asker = match asker {
             Some(asker) => asker,
-            // The first question is a survey, and one that is blind ends the run.
+            // The first query is always a survey, and an incomplete survey makes the node exit.
             None => match self.connect().await {
                 Ok(connected) => asker.insert(connected),
                 Err(why) => return Event::Surveyed(Survey::blind(why)),
@@ -191,7 +196,7 @@ impl<E: Env> FolderKeeper<E> {
         Ok(Asker { router, cluster: contacts.cluster, store: contacts.store })
     }
 
-    /// Performs an action of a running node that changes no file.
+    /// Executes an action that changes no file while the node is running.
     async fn perform(&self, action: Action, context: &Context<E>, disk_state: &DiskState) -> Event {
         match action {
             Action::AwaitStore => disk_state.store_started.notified().await,
@@ -201,7 +206,8 @@ impl<E: Env> FolderKeeper<E> {
             Action::Recheck { counts_wrong_bytes } => {
                 match recheck::fault_left(context, disk_state, counts_wrong_bytes).await {
                     Ok(fault) => return Event::Rechecked(fault),
-                    // As the error of any other task, it ends the node or comes back as a failure.
+                    // Report the error like that of any other task: it either exits the node or comes back as a failure
+                    // event.
                     Err(error) => drop(context.fatal.try_send(error)),
                 }
                 pending::<()>().await;
@@ -210,7 +216,8 @@ impl<E: Env> FolderKeeper<E> {
                 let Identity { cluster, store, .. } = context.identity.get();
                 let asker = Asker { router: context.router.clone(), cluster, store };
                 planted!(RefillNeedsStore, let store = context.router.store());
-                // The damage may have kept the store from opening, and a router without a store does not ask Prophet.
+                // Set the store id, because the corruption may have kept the store from opening, and a router without a
+                // store does not call Prophet.
                 context.router.set_store(store, cluster);
                 return asker.perform(action).await;
             }
@@ -233,7 +240,8 @@ impl<E: Env> Asker<E> {
     }
 }
 
-/// The event for the `error` of a task, if it shows damage. Any other error ends the node as it is.
+/// Converts a task's `error` to a lifecycle event if it indicates corruption. Any other error is returned unchanged,
+/// and makes the node exit.
 pub(in crate::node) fn failure<E: Env>(
     context: &Context<E>,
     disk_state: &DiskState,
@@ -241,7 +249,7 @@ pub(in crate::node) fn failure<E: Env>(
 ) -> Result<Event, NodeError> {
     let (fault, BadRead { why, is_zeroed, shard }) = match (error, disk_state.first_error(&context.engine)) {
         (NodeError::BadFile(fault, read), _) => (fault, read),
-        // Other tasks see only that redb has failed before.
+        // Use the engine's first error, because other tasks see only that redb has already failed.
         (NodeError::Disk(_), Some(EngineError::BadFile(fault, read))) => (fault, read),
         (error, _) => return Err(error),
     };
@@ -249,7 +257,7 @@ pub(in crate::node) fn failure<E: Env>(
     Ok(Event::Failed { fault, line, why })
 }
 
-/// Resolves with the event of `failure`, and never again after that.
+/// Resolves with the event from `failure`. Later calls never resolve.
 async fn take(failure: &mut Option<oneshot::Receiver<Event>>) -> Event {
     let Some(receiver) = failure else { return pending().await };
     let event = receiver.await;

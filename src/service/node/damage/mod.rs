@@ -1,5 +1,6 @@
-//! Finds damage of the disk, and repairs it: single values from other replicas, and whole files by a refill.
-//! [`crate::folder_life`] decides about whole files, and the [`keeper`] acts for it.
+//! Detects and repairs disk corruption. Single values are fetched from other replicas, and whole files are replaced by
+//! a *refill*, in which the node rejoins as a new store. [`crate::folder_life`] makes the decisions about whole files,
+//! and the [`keeper`] executes them.
 
 mod aside_values;
 pub(super) mod contacts;

@@ -1,6 +1,7 @@
-//! Asks the other nodes on behalf of a data folder that does not run: its files cannot be read, or were set aside.
+//! Queries the other nodes on behalf of a data directory whose node is not running, because its files are unreadable or
+//! quarantined.
 //!
-//! It listens at no address, and its messages name no store. So no node takes it for a replica.
+//! The client listens on no address, and its messages carry no store id, so no node mistakes it for a replica.
 
 use std::{
     collections::BTreeSet,
@@ -19,9 +20,10 @@ use crate::{
     wire::{Body, Knowledge, Request, Response},
 };
 
-/// The time for another node, with a new connection.
+/// The timeout for a call to another node, including the time to connect.
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// An RPC client for a node that is not running.
 pub(super) struct Outside<E: Env> {
     env: E,
     rpc: Rpc<E>,
@@ -29,19 +31,19 @@ pub(super) struct Outside<E: Env> {
 }
 
 impl<E: Env> Outside<E> {
-    /// Calls under a token of its own.
+    /// Creates a client with a new random node token.
     pub async fn connect(env: &E, config: &Config, cluster: ClusterId) -> Result<Self, String> {
         let (node, incarnation) = (NodeToken(env.rng().id() >> 11), Incarnation::NONE.next(env.rng().id()));
         Self::connect_as(env, config, Identity { cluster, node, store: StoreId::NONE, incarnation }).await
     }
 
-    /// Older builds remember the incarnation of each caller, and refuse earlier ones afterwards. So a folder must call as its
-    /// last incarnation, not as a new one that it never saves.
+    /// Creates a client with the node token and incarnation of `identity`, but without its store id. Peers remember
+    /// versions by node token, so a request for a data directory's last version must carry that directory's token.
     pub async fn connect_as(env: &E, config: &Config, identity: Identity) -> Result<Self, String> {
         let identity = SharedIdentity::new(Identity { store: StoreId::NONE, ..identity });
         let setup = NetworkSetup { identity: identity.clone(), listen: Vec::new(), limits: (&config.limits).into() };
         let (network, mut events) = env.network(setup).await.map_err(|error| error.to_string())?;
-        // Calls to the node's own address fail at once, since nothing receives them.
+        // Calls to the node's own address fail immediately, because the receiver of the local channel is dropped.
         let rpc =
             Rpc::new(env.clone(), Restricted::new(network), config.addr_advertise_client.clone(), mpsc::channel(1).0);
         let calls = rpc.clone();
@@ -64,7 +66,8 @@ impl<E: Env> Outside<E> {
         self.rpc.call(Channel::Client, address, request, PEER_TIMEOUT).await.ok()
     }
 
-    /// All that the nodes at `addresses` know of the cluster, and the addresses that have answered.
+    /// Requests an inventory from each of the `addresses`. Returns the merged knowledge of the cluster, and the
+    /// addresses that responded.
     pub async fn ask_all(&self, addresses: &[String]) -> (Knowledge, BTreeSet<String>) {
         let answers = join_all(addresses.iter().map(|address| self.ask(address, Request::Inventory))).await;
         let (mut knowledge, mut answered) = (Knowledge::default(), BTreeSet::new());
@@ -77,7 +80,7 @@ impl<E: Env> Outside<E> {
         (knowledge, answered)
     }
 
-    /// A router that looks at the cluster as the node of `store` would.
+    /// Creates a router that sees the cluster as the node of `store` would.
     pub fn router(&self, config: &Config, knowledge: Knowledge, store: StoreId) -> Router<E> {
         let mut book = AddressBook { version: knowledge.version, ..AddressBook::default() };
         book.learn(knowledge.stores, knowledge.members);

@@ -1,4 +1,4 @@
-//! Reads the files of a marked folder again, to see whether their errors have passed.
+//! Rereads the files of a data directory that has a corruption marker, to see whether the errors were transient.
 
 use std::sync::Arc;
 
@@ -9,10 +9,11 @@ use crate::{
     node::{NodeError, context::Context},
 };
 
-/// Bytes that are read at once.
+/// The number of bytes that are read at a time.
 const STEP_BYTES: u64 = 1 << 20;
 
-/// Reads the data files again, past the engines, which an error would end. Gives the fault that is still there.
+/// Rereads the data files, and returns the first fault that persists. The reads bypass the engines, which would fail
+/// permanently on an error.
 pub(super) async fn fault_left<E: Env>(
     context: &Context<E>,
     disk_state: &DiskState,
@@ -50,7 +51,8 @@ async fn check_blocks<E: Env>(
     Ok(None)
 }
 
-/// Wrong values need no mark, since they are repaired one by one.
+/// Returns whether the value log of the engine `name` can be read without I/O errors. Wrong bytes are not checked,
+/// because corrupt values are repaired individually and need no marker.
 async fn are_values_readable<E: Env>(context: &Context<E>, name: &str) -> Result<bool, NodeError> {
     let (disk, path) = (context.env.disk(), context.config.dir_data.join(name).with_extension("values"));
     let file = Arc::new(disk.open(&path).map_err(NodeError::disk)?);
@@ -58,7 +60,7 @@ async fn are_values_readable<E: Env>(context: &Context<E>, name: &str) -> Result
     for at in (0..length).step_by(STEP_BYTES as usize) {
         let file = file.clone();
         let read = disk.offload(move || file.read_at(at, &mut vec![0; STEP_BYTES.min(length - at) as usize])).await;
-        // A flush may have shortened the file since, which is another fault.
+        // Count only I/O errors. A flush may have truncated the file in the meantime, which causes a different error.
         if read.is_err_and(|error| ReadFault::of(&error) == Some(ReadFault::Unreadable)) {
             return Ok(false);
         }

@@ -1,9 +1,10 @@
-//! Fetches the damaged values of a store from other replicas. A copy is taken by its hash, so raft has no part in this,
-//! and it works while every replica has some damage.
+//! Repairs a store's corrupt values by fetching copies from other replicas. A copy is identified by its hash, so the
+//! repair does not involve raft, and works even if every replica has some corruption.
 //!
-//! A value is *lost* only if every replica of its shard has answered that it has no copy, and no node finds one in the
-//! [files that it has set aside](super::aside_values). A copy that cannot be reached or read is not lost, nor
-//! is one that a replica may yet compute from the log, once it has caught up or another value is repaired there.
+//! A value is *lost* only if every replica of its shard has responded that it has no copy, and no node finds one in its
+//! [quarantined files](super::aside_values). A value is not lost while a copy is merely unreachable or unreadable. Nor
+//! is it lost if a replica may still compute it from the log, after catching up or after another of its values is
+//! repaired.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,33 +30,36 @@ use crate::{
     wire::{DiskReply, DiskRequest, Edit, Fate, Op, Request, Response, StoreState, When, Write, decode, encode},
 };
 
-/// The row of `Table::Meta` with the keys that are not repaired, so that a start finds them without a scrub.
+/// The `Table::Meta` key of the row that lists the unrepaired keys, so that a restart finds them without a scrub.
 const SAVED: &[u8] = b"damage";
-/// Keys in that row, and in a report.
+/// The maximum number of unrepaired keys that are persisted.
 const SAVED_MAX: usize = 1024;
+/// The maximum number of unrepaired keys that a disk report lists.
 const REPORTED_MAX: usize = 100;
 
-/// Values that are sought at once. Each answer may have a value of the largest size.
+/// The maximum number of values that are repaired concurrently. Each response may carry a value of the maximum size.
 const SOUGHT_AT_ONCE: usize = 8;
-/// The time for a peer's answer.
+/// The timeout for a peer's response.
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
-/// The pause before a value is sought again.
+/// The delay before the repair of a value is retried.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
-/// The least time between two rounds, which limits the load on the peers.
+/// The minimum delay between two repair rounds, which limits the load on the peers.
 const ROUND_PAUSE: Duration = Duration::from_millis(5);
-/// The store hears of changes this often while many values are sought.
+/// The interval at which the store is told about progress while many values are being repaired.
 const PUBLISH_EVERY: Duration = Duration::from_millis(100);
 
-/// A damaged value that is not repaired yet.
+/// A corrupt value that has not been repaired yet.
 struct Sought {
     value: DamagedValue,
     fate: Fate,
     due: Instant,
-    /// Its shard, and the index that was applied at the first search. The entry that wrote it is no later.
+    /// The value's shard, and its applied index at the first repair attempt. The entry that wrote the value is at or
+    /// before that index.
     written_by: Option<(ShardId, u64)>,
 }
 
-/// Those who need the rows of a store. Both lists come from one view, since a snapshot passes from one to the other.
+/// The replicas and incoming raft snapshots that own a store's rows. Both lists are read from one view, because an
+/// installed snapshot moves its range from one to the other.
 struct Owners {
     replicas: Vec<StoredReplica>,
     arriving: Vec<KeyRange>,
@@ -75,15 +79,16 @@ struct Repairer<E: Env> {
     context: Arc<Context<E>>,
     disk_state: Arc<DiskState>,
     store: StoreMailbox<E>,
-    /// By offset.
+    /// The corrupt values that await repair, by their offset in the value log.
     sought: BTreeMap<u64, Sought>,
-    /// The list that the store has, unless it has to try again anyway.
+    /// The list of corrupt values that was last sent to the store, or `None` if it must be sent again even without a
+    /// change.
     sent: Option<BTreeMap<Bytes, Damaged>>,
     published_at: Instant,
     saved: BTreeSet<Bytes>,
 }
 
-/// Repairs each damaged value that the engine lists.
+/// Runs the repair task, which repairs every value that the engine lists as corrupt.
 pub(in crate::node) async fn run<E: Env>(
     context: Arc<Context<E>>,
     disk_state: Arc<DiskState>,
@@ -97,7 +102,8 @@ pub(in crate::node) async fn run<E: Env>(
     loop {
         let due = repairer.take_due();
         let is_busy = due.len() == SOUGHT_AT_ONCE;
-        // The peers may take seconds to answer, and the store must not split at new damage meanwhile.
+        // Publish before querying the peers. They may take seconds to respond, and meanwhile the store must not split a
+        // shard at a newly corrupt value.
         if !is_busy {
             repairer.publish().await?;
         }
@@ -115,7 +121,8 @@ pub(in crate::node) async fn run<E: Env>(
     }
 }
 
-/// Reads the keys that were damaged before the start, so that the engine lists those that still are.
+/// Rereads the keys that were corrupt in the previous run, so that the engine lists those that still are. Returns the
+/// saved keys.
 fn read_saved(engine: &Engine) -> Result<BTreeSet<Bytes>, EngineError> {
     let view = engine.view();
     let saved: BTreeSet<Bytes> = view.get(Table::Meta, SAVED)?.and_then(|row| decode(&row).ok()).unwrap_or_default();
@@ -128,7 +135,8 @@ fn read_saved(engine: &Engine) -> Result<BTreeSet<Bytes>, EngineError> {
 }
 
 impl<E: Env> Repairer<E> {
-    /// Follows the engine's list, and gives the offsets of the values that have waited longest.
+    /// Synchronizes the pending repairs with the engine's list of corrupt values. Returns the offsets of the values
+    /// that have been due longest.
     fn take_due(&mut self) -> Vec<u64> {
         let (now, mut before) = (self.context.env.now(), std::mem::take(&mut self.sought));
         let must_discard = self.disk_state.must_discard.swap(false, Ordering::AcqRel);
@@ -160,7 +168,7 @@ impl<E: Env> Repairer<E> {
         for offset in &offsets {
             let sought = self.sought.get_mut(offset).expect("it is due");
             let now = owners.of(&sought.value.key).map(|owner| (owner.shard.id, owner.applied));
-            // After a split or a merge the indexes are those of another log.
+            // Reset the index after a split or a merge, because it refers to another shard's log.
             if sought.written_by.map(|(shard, _)| shard) != now.map(|(shard, _)| shard) {
                 sought.written_by = now;
             }
@@ -189,7 +197,8 @@ impl<E: Env> Repairer<E> {
         Ok(())
     }
 
-    /// Gives the fate of the value; `None` if it is repaired, or if no replica needs it.
+    /// Makes one attempt to repair the value. Returns its repair state, or `None` if it is repaired or no replica needs
+    /// it.
     async fn seek_one(&self, sought: &Sought, owners: &Owners) -> Result<Option<Fate>, EngineError> {
         let value = &sought.value;
         if self.repair(value, None).await? {
@@ -206,12 +215,14 @@ impl<E: Env> Repairer<E> {
             if self.repair_from(&replies, value).await? {
                 return Ok(None);
             }
-            // An undecided reply counts as an answer, or two stalled replicas would wait for each other for good.
+            // An undecided reply counts as a response. Otherwise two stalled replicas would wait for each other
+            // forever.
             let mut search = (!replies.contains(&None)).then_some(Search::InVain);
             let written_by = sought.written_by.map_or(owner.applied, |(_, index)| index);
             let mut replies = replies;
             for (store, reply) in others.iter().zip(&mut replies) {
-                // A replica before the first entry of the log needs a snapshot, and none gets past a damaged value.
+                // Wait only for a replica that can catch up from the log. One that is further behind needs a raft
+                // snapshot, which cannot be sent past a corrupt value.
                 let lacks_entries = |applied| (owner.truncated..written_by).contains(&applied);
                 let is_behind = matches!(reply, Some(DiskReply::NoCopy { applied, .. }) if lacks_entries(*applied));
                 planted!(LoseValueOfLaggard, let is_behind = false);
@@ -231,13 +242,13 @@ impl<E: Env> Repairer<E> {
                 if self.repair_from(&further, value).await? {
                     return Ok(None);
                 }
-                // The shard may have moved on to stores that this replica has not heard of.
+                // The shard may have moved to stores that this replica does not know about.
                 let routed = self.context.router.routes().find(&value.key).map(|route| route.shard.epoch);
                 let is_superseded = fate_by(&further, owner.applied) == Fate::Superseded
                     || has_later_owner(routed, owner.shard.epoch, replies.iter().chain(&further).flatten());
-                // A node that still searches, or that is silent, may have the last copy.
+                // A node that is still searching, or that did not respond, may have the last copy.
                 let is_undecided = further.iter().any(|reply| matches!(reply, None | Some(DiskReply::Report(_))));
-                // So may this one, if its disk only fails to read it.
+                // This node may have the last copy too, if its disk merely fails to read it.
                 let (engine, damaged) = (self.context.engine.clone(), value.clone());
                 if is_superseded {
                     fate = Fate::Superseded;
@@ -248,7 +259,8 @@ impl<E: Env> Repairer<E> {
                 }
             }
         }
-        // It stays listed until its replica can ask the peers, so that no verification passes meanwhile.
+        // Keep a value of an incoming raft snapshot listed until its replica can query the peers, so that no
+        // verification passes in the meantime.
         let is_arriving = owners.arriving.iter().any(|range| range.contains(&value.key));
         probe!(Damage, is_arriving, "a damaged value waits for the rest of its snapshot");
         let (engine, damaged) = (self.context.engine.clone(), value.clone());
@@ -260,12 +272,13 @@ impl<E: Env> Repairer<E> {
         Ok(None)
     }
 
-    /// Asks this store and those without a replica. A node that has set its files aside is a new store.
+    /// Requests a copy from this store and from the stores that have no replica of the shard. Their quarantined files
+    /// may hold one, because a node rejoins as a new store after a quarantine.
     async fn ask_refilled_stores(&self, owner: &StoredReplica, value: &DamagedValue) -> Vec<Option<DiskReply>> {
         let own = self.context.identity.get().store;
         let stores = self.context.address_book().stores.clone();
         let is_unasked = |id: StoreId| id == own || owner.shard.peer_on(id).is_none();
-        // A store that is down would make each round wait for its timeout.
+        // Skip stores that are down, which would make every round wait for a timeout.
         let asked = stores.values().filter(|store| is_unasked(store.id) && store.state != StoreState::Down);
         join_all(asked.map(|store| self.ask(store.id, owner, value))).await
     }
@@ -289,8 +302,9 @@ impl<E: Env> Repairer<E> {
         self.call(store, DiskRequest::Copy { shard: owner.shard.id, key, hash, start }).await
     }
 
-    /// Whether the replica of `shard` on `store` applies no further entries, since it is stalled at a damaged value or
-    /// lies beside a damaged page. Its answer has then covered all that its log can give.
+    /// Returns whether the replica of `shard` on `store` can apply no further entries, because it is stalled at a
+    /// corrupt value or its node has a corrupt page. Its response then already covers everything that its log can
+    /// provide.
     async fn is_stuck(&self, store: StoreId, shard: ShardId) -> bool {
         let Some(DiskReply::Report(report)) = self.call(store, DiskRequest::Report).await else { return false };
         report.damaged_file.is_some() || report.stalls.iter().any(|(stalled, _)| *stalled == shard)
@@ -317,7 +331,7 @@ impl<E: Env> Repairer<E> {
         Ok(is_repaired)
     }
 
-    /// Tells the store, the report and the disk which values are left.
+    /// Publishes the remaining corrupt values to the store and the disk report, and persists their keys.
     async fn publish(&mut self) -> Result<(), EngineError> {
         self.published_at = self.context.env.now();
         let damaged = |Sought { value, fate, .. }: &Sought| {
@@ -345,7 +359,8 @@ impl<E: Env> Repairer<E> {
     }
 }
 
-/// The fate of a value of which no peer has sent a copy, in a replica that has applied its log up to `own`.
+/// Derives a value's repair state from the peers' `replies`, none of which contains a copy. `own` is the local
+/// replica's applied index.
 fn fate_by(replies: &[Option<DiskReply>], own: u64) -> Fate {
     let is_ahead = |reply: &DiskReply| matches!(*reply, DiskReply::NoCopy { applied, has_other } if applied > own || applied == own && has_other);
     let has_none = |reply: &Option<DiskReply>| matches!(reply, Some(DiskReply::AlsoDamaged | DiskReply::NoCopy { .. }));
@@ -360,21 +375,24 @@ fn fate_by(replies: &[Option<DiskReply>], own: u64) -> Fate {
     }
 }
 
-/// Whether a value is replaced in a shard that has split or merged since the epoch `own`, if the key's route has the
-/// epoch `routed`. The stores of a shard that was merged and then moved cannot say that they are ahead of the old one.
+/// Returns whether the value has been superseded in a shard that split or merged after the epoch `own`. `routed` is the
+/// epoch of the key's cached route. This check is needed because the stores of a shard that was merged and then moved
+/// cannot report being ahead of the old shard.
 fn has_later_owner<'a>(routed: Option<Epoch>, own: Epoch, mut replies: impl Iterator<Item = &'a DiskReply>) -> bool {
-    // The route may be that of a neighbour which owned the key earlier, and has had more changes of its members.
+    // Compare only the range version. The route may belong to a neighbour that owned the key earlier and has had more
+    // membership changes.
     let is_later = routed.is_some_and(|routed| routed.version > own.version);
-    // A split reads no values, so the later owner may have lost this one too.
+    // A split does not read values, so the new owner's copy may be corrupt too.
     is_later && replies.all(|reply| *reply != DiskReply::AlsoDamaged)
 }
 
-/// Deletes the key of a value that was given up, unless a client has written it since. Where the version is damaged
-/// too, the leader removes the row when the entry stalls at it, and the condition fails.
+/// Deletes the key of a lost value that an administrator has discarded, unless a client has overwritten it since. If
+/// the row's version is unreadable too, the leader removes the row when the entry stalls at it, and the write's
+/// condition fails.
 fn delete<E: Env>(context: &Context<E>, value: &DamagedValue) {
     let when = When::Version(readable_version(value).unwrap_or(u64::MAX));
     let (router, write) = (context.router.clone(), Write { when, ..Write::plain(value.key.clone(), Edit::Remove) });
-    // It is sent again while the value is listed.
+    // Ignore the result, because the deletion is retried for as long as the value is listed.
     context.env.spawn("delete a lost key", async move { drop(router.send(Op::Write(write)).await) });
 }
 

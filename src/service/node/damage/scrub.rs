@@ -1,5 +1,5 @@
-//! Runs the [scrubs](crate::store::Scrub) of a node. The slow one reads one replica after the other, spread over
-//! `limits.scrub-interval`. `ctl verify` begins one at full speed.
+//! Runs a node's [scrubs](crate::store::Scrub). The background scrub reads one replica at a time, spread over
+//! `limits.scrub-interval`. `ctl verify` starts a *verification*, which is a scrub at full speed.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -26,31 +26,34 @@ use crate::{
     wire::{Verification, decode, encode},
 };
 
-/// The row of `Table::Meta` with the [`Position`] of the slow scrub.
+/// The `Table::Meta` key of the row that stores the background scrub's [`Position`].
 const SAVED: &[u8] = b"scrub";
-/// Bytes that a step reads.
+/// The number of bytes that one scrub step reads.
 const STEP_BYTES: Threshold<u64> = threshold!("scrub-step-bytes", 256 << 10);
-/// Bytes of redb's file that are checked at once. No flush can begin meanwhile.
+/// The number of bytes of redb's file that are checked at a time. No flush can start during a check.
 const BLOCKS_BYTES: u64 = 1 << 20;
-/// The time for which a verification waits for the flush of a journal, which a steady load may put off.
+/// The maximum time that a verification waits for a WAL flush, which a steady load may postpone.
 const FLUSH_WAIT_MAX: Duration = Duration::from_secs(60);
-/// The slow scrub rests so many times as long as a step has taken, and at least for the given time. So it gives way
-/// where clients keep the disk or the CPU busy.
+/// The background scrub's pause after a step, as a multiple of the step's duration and at least [`REST_MIN`]. This
+/// makes the scrub yield when clients keep the disk or the CPU busy.
 const REST_FACTOR: u32 = 19;
 const REST_MIN: Duration = Duration::from_millis(5);
-/// A position is written only if the next replica is this far away. A start that loses it repeats little.
+/// The scrub position is persisted only if the next replica is due more than this far in the future. Otherwise losing
+/// it in a restart repeats little work.
 const SAVED_AFTER: Duration = Duration::from_secs(10);
-/// The interval at which a new store looks whether its cluster knows that row.
+/// The longest time that the scrub task sleeps before it checks its schedule again.
 const VERSION_LOOK: Duration = Duration::from_secs(600);
-/// The wait for repairs while the engine can list no more damage.
+/// The delay before each scrub step while the engine's list of corrupt values is more than half full, so that repairs
+/// can catch up.
 const FULL_LIST_WAIT: Duration = Duration::from_secs(1);
 
-/// The progress of the slow scrub. Without it a node that restarts often would never get to its last keys.
+/// The progress of the background scrub. It is persisted, because a node that restarts often would otherwise never
+/// reach its last keys.
 #[derive(Clone, Serialize, Deserialize)]
 struct Position {
     /// The first key of the next replica.
     from: Vec<u8>,
-    /// The time at which that is due, since 1970.
+    /// The time at which the next replica is due, since the Unix epoch.
     due: Duration,
 }
 
@@ -62,7 +65,7 @@ struct Scrubber<E: Env> {
     prophet: Option<Engine>,
 }
 
-/// Scrubs for ever.
+/// Runs the background scrub and any requested verifications until the node stops.
 pub(in crate::node) async fn run<E: Env>(
     context: Arc<Context<E>>,
     disk_state: Arc<DiskState>,
@@ -82,7 +85,8 @@ pub(in crate::node) async fn run<E: Env>(
         let wait = if interval.is_zero() { VERSION_LOOK } else { position.due.saturating_sub(context.env.unix_time()) };
         within(&context.env, wait.min(VERSION_LOOK), disk_state.wake_scrub.notified()).await;
         if disk_state.has_damaged_file() {
-            // It would only meet that page again, and end a node that a majority may need. The mark may be removed.
+            // Wait until the corruption marker is cleared. A scrub would only hit the corrupt page again, and stop a
+            // node that a quorum may need.
             while disk_state.has_damaged_file() {
                 context.env.sleep(LOOK_EVERY).await;
             }
@@ -102,7 +106,8 @@ pub(in crate::node) async fn run<E: Env>(
 }
 
 impl<E: Env> Scrubber<E> {
-    /// Reads the replica at `from`, and after the last one all other rows.
+    /// Scrubs the replica that starts at `from`, and after the last replica all remaining rows. Returns the position to
+    /// continue from.
     async fn read_next(&self, from: Vec<u8>, interval: Duration) -> Result<Position, EngineError> {
         let (env, began) = (&self.context.env, self.context.env.unix_time());
         let mut scrub = self.begin(from.clone()).await?;
@@ -112,7 +117,7 @@ impl<E: Env> Scrubber<E> {
             buggify!(E, Damage, "scrub-late");
             let step_began = env.now();
             (scrub, _) = self.step(engine, scrub).await?;
-            // The check of the blocks has rests of its own.
+            // Measure before the block check, which takes its own pauses.
             let worked = env.now().since(step_began);
             if let Some(from) = scrub.resting_at() {
                 return Ok(Position { from: from.to_vec(), due });
@@ -132,17 +137,18 @@ impl<E: Env> Scrubber<E> {
         Ok(Position { from, due })
     }
 
-    /// Rests after a step of the slow scrub. On a slow disk that takes minutes, so a verification ends it.
+    /// Pauses after a step of the background scrub. On a slow disk the pause can last minutes, so a verification
+    /// request interrupts it.
     async fn rest(&self, worked: Duration) {
         let DiskState { wake_scrub, must_verify, .. } = &*self.disk_state;
         within(&self.context.env, (worked * REST_FACTOR).max(REST_MIN), wake_scrub.notified()).await;
-        // The next wait must end at once too.
+        // Pass the notification on, so that the next wait returns immediately too.
         if must_verify.load(Ordering::Acquire) {
             wake_scrub.notify_one();
         }
     }
 
-    /// Reads all data at once. A later request ends it, and begins another one.
+    /// Reads all data at full speed. A later verification request aborts this pass and starts a new one.
     async fn verify(&self) -> Result<(), EngineError> {
         let of_store = self.begin(Vec::new()).await?;
         let mut progress = Verification { bytes_total: of_store.bytes_total, ..Verification::default() };
@@ -167,12 +173,12 @@ impl<E: Env> Scrubber<E> {
         Ok(())
     }
 
-    /// Waits until no start needs the old records of the journals, and each file with a wrong block is rewritten or
-    /// lacks the space for that. The node's report names such a file.
+    /// Waits until no restart needs the old WAL records, and every file with a corrupt block is either rewritten or
+    /// lacks the space for that. The node's disk report lists such a file.
     async fn wait_for_renewals(&self) -> Result<(), EngineError> {
         let until = self.context.env.now() + FLUSH_WAIT_MAX;
         loop {
-            // Nothing flushes Prophet's file on a node that is no member, and nothing needs it.
+            // Skip Prophet's file on a node that is not a member: nothing flushes it there, and nothing needs it.
             let is_member = matches!(self.folder.lock().await.record.membership, Membership::Member(_));
             let mut is_renewing = false;
             for engine in std::iter::once(&self.context.engine).chain(self.prophet.as_ref().filter(|_| is_member)) {
@@ -186,8 +192,8 @@ impl<E: Env> Scrubber<E> {
         }
     }
 
-    /// Checks the blocks of the file of `engine`, with the rests of the slow scrub or without. False if a request
-    /// for a verification has ended that, which checks them all itself.
+    /// Checks the blocks of the data file of `engine`, with the background scrub's pauses if `is_slow` is set. Returns
+    /// `false` if interrupted by a verification request, which checks all blocks itself.
     async fn check_blocks(&self, engine: &Engine, is_slow: bool) -> Result<bool, EngineError> {
         let (env, is_store) = (&self.context.env, std::ptr::eq(engine, &self.context.engine));
         let path = self.context.config.dir_data.join(if is_store { STORE_FILE } else { PROPHET_FILE });
@@ -205,7 +211,8 @@ impl<E: Env> Scrubber<E> {
         Ok(true)
     }
 
-    /// False if a later request wants the rows that this scrub has passed.
+    /// Publishes the verification's `progress`. Returns `false` instead if a later request needs the rows that this
+    /// pass has already read.
     fn report(&self, progress: &Verification) -> bool {
         let mut report = self.disk_state.report();
         let is_current = !self.disk_state.must_verify.load(Ordering::Acquire);

@@ -1,12 +1,12 @@
-//! Takes the files back that a stopped node has set aside, for when they turn out to be sound.
+//! Takes back the quarantined files of a stopped node, for the case that they turn out to be intact.
 //!
 //! Invariants:
-//! - the files are whole, and no node that answers has heard of a write that they lack
-//!   (test `an_old_copy_is_not_taken_back`);
-//! - their store has no successor and was not given up. Either may have voted or served in its place
-//!   (test `files_that_were_set_aside_outlast_a_recovery_and_cannot_return_after_it`);
-//! - no file is removed, and a refusal changes no file of an engine but as the next start would
-//!   (test `whole_files_are_taken_back_with_all_their_writes`).
+//! - the files are intact, and no responding node knows of a write that they lack (test
+//!   `an_old_copy_is_not_taken_back`);
+//! - the files' store has no successor and was not given up, since in both cases another store may have voted or served
+//!   in its place (test `files_that_were_set_aside_outlast_a_recovery_and_cannot_return_after_it`);
+//! - no file is deleted, and a rejected attempt changes engine files only as the next start would (test
+//!   `whole_files_are_taken_back_with_all_their_writes`).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,22 +29,24 @@ use crate::{
     wire::{Request, Response, StoreInfo},
 };
 
-/// Bytes that a step of the check reads.
+/// The number of bytes that each step of the integrity check reads.
 const STEP_BYTES: u64 = 1 << 20;
 
-/// The names of the other nodes by their `addr-client`. That address stands for a name that is not known.
+/// The names of the other nodes, by their `addr-client`. A node whose name is unknown is listed under its address
+/// instead.
 type Others = BTreeMap<String, String>;
 
 /// The result of [`take_back`].
 pub struct TakenBack {
-    /// The store that the folder has again.
+    /// The id of the store that the data directory holds again.
     pub store: StoreId,
-    /// The pattern of the new names of the files that were in the way.
+    /// The pattern of the new names of the files that were moved out of the way.
     pub displaced: String,
 }
 
-/// Takes the last files back that the node with `config` has set aside. Each other store must answer, unless its name
-/// is in `stopped`. `reader` must keep its writes to itself. Fails with the reason.
+/// Puts the latest quarantined files of the node with `config` back into use, or fails with the reason why that is
+/// unsafe. Every other store must respond, unless its name is in `stopped`. `reader` must not pass writes through to
+/// the real files.
 pub async fn take_back<E: Env>(
     env: &E,
     reader: &impl Disk,
@@ -52,11 +54,11 @@ pub async fn take_back<E: Env>(
     stopped: &[String],
 ) -> Result<TakenBack, String> {
     let (files, folder) = (DamagedFiles::new(env, config), &config.dir_data);
-    // The lock would create the folder.
+    // Check that the data directory exists first, because locking would create it.
     env.disk().list(folder).map_err(text)?;
     let _lock = folder::lock(env.disk(), folder).map_err(text)?;
     let mut life = FolderLife::default();
-    // The node may have given its files up, and not have started since.
+    // Finish a pending quarantine first: the node may have abandoned its files and not restarted since.
     if let Action::SetAside(proof) = life.step(env.now(), Event::Done, &files.look().map_err(text)?) {
         files.set_aside(proof).await.map_err(text)?;
     }
@@ -81,7 +83,7 @@ pub async fn take_back<E: Env>(
     read_all(&engine, Scrub::of_store(&engine.view(), Vec::new())).map_err(not_whole)?;
     prophet.iter().try_for_each(|prophet| read_all(prophet, Ok(Scrub::of_tables()))).map_err(not_whole)?;
     record.begin_version(&engine, prophet.as_ref());
-    // The address book reaches the disk some seconds after the contacts.
+    // Start from the contacts file, because the address book is persisted a few seconds later and may be incomplete.
     let addresses = files.contacts_aside(number).map(|contacts| contacts.addresses).unwrap_or_default();
     let mut known: Others = addresses.into_iter().map(|address| (address.clone(), address)).collect();
     for store in book.stores.into_values() {
@@ -106,7 +108,7 @@ fn missing(name: &str) -> String {
     format!("{name} is missing")
 }
 
-/// `None` if there is no such file.
+/// Opens the engine at `path`, or returns `None` if the file does not exist.
 fn open(reader: &impl Disk, path: &Path) -> Result<Option<Engine>, String> {
     match reader.open(path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
@@ -127,7 +129,8 @@ fn read_all(engine: &Engine, scrub: Result<Scrub, EngineError>) -> Result<(), St
     }
 }
 
-/// The part that the node has in a cluster with the files that it has made since.
+/// Describes the store or Prophet member that the node has become with the files that it created after the quarantine.
+/// Returns `None` if it has not rejoined.
 fn present_successor(reader: &impl Disk, folder: &Path) -> Result<Option<String>, String> {
     let unknown = |why: String| format!("the node may have joined the cluster again with its present files: {why}");
     let Some(engine) = open(reader, &folder.join(STORE_FILE)).map_err(unknown)? else { return Ok(None) };
@@ -138,7 +141,8 @@ fn present_successor(reader: &impl Disk, folder: &Path) -> Result<Option<String>
     }
 }
 
-/// Adds to `inquiry` what the others know of the store `own`. Begins with the nodes that the files know.
+/// Queries the other nodes about the store `own`, and records their responses in `inquiry`. Starts with the `known`
+/// nodes, which the quarantined files list.
 async fn ask_others<E: Env>(
     env: &E,
     config: &Config,
@@ -149,7 +153,7 @@ async fn ask_others<E: Env>(
 ) -> Result<(), String> {
     let outside = Outside::connect(env, config, own.cluster).await?;
     let (mut asked, mut answered) = (BTreeSet::from([config.addr_advertise_client.clone()]), BTreeSet::new());
-    // The files may lack stores that the other nodes know.
+    // Repeat until no new address turns up, because the other nodes may know stores that the files do not.
     loop {
         let new: Vec<_> = known.keys().filter(|address| asked.insert((*address).clone())).cloned().collect();
         if new.is_empty() {
@@ -185,14 +189,15 @@ async fn ask_others<E: Env>(
         };
         inquiry.others.push((name.clone(), testimony));
     }
-    // The last question is asked in the name of the store.
+    // Stop here if the store must not return anyway, because the last request is sent under its node token.
     if inquiry.objection_to_store().is_some() {
         return Ok(());
     }
     let folder = Outside::connect_as(env, config, own).await?;
     for (address, (_, testimony)) in known.keys().zip(&mut inquiry.others) {
         if *testimony == Testimony::Pending {
-            // An older build that has seen a later incarnation refuses the connection.
+            // Without a response the node stays `Pending`, which makes the inquiry fail, so the remaining nodes need
+            // not be asked.
             let Some(Response::LastVersion(heard)) = folder.ask(address, Request::LastVersion).await else { break };
             *testimony = Testimony::Heard(heard);
         }

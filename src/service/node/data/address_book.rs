@@ -1,4 +1,4 @@
-//! The row of the address book, which several tasks write.
+//! Persists the address book, which several tasks write to a single metadata row.
 
 use std::sync::{Mutex, MutexGuard};
 
@@ -12,9 +12,9 @@ use crate::{
     wire::{StoreInfo, decode, encode},
 };
 
-/// The addresses that the disk has.
+/// The persisted copy of the address book, and the lock that serializes writes to it.
 pub(in crate::node) struct Saved {
-    /// Held from a look at the address book or the allow-list until it is written, so that an older one never
+    /// Held from reading the address book or the allow-list until it is written, so that an older state never
     /// overwrites a newer one.
     pub turn: AsyncMutex<()>,
     address_book: Mutex<AddressBook>,
@@ -25,13 +25,13 @@ impl Saved {
         Saved { turn: AsyncMutex::new(()), address_book: Mutex::new(address_book) }
     }
 
-    /// The book that was written last. The one in memory may have grown during that write.
+    /// Returns the address book that was written last. The in-memory book may have grown during that write.
     pub fn address_book(&self) -> MutexGuard<'_, AddressBook> {
         self.address_book.lock().expect("no holder panics")
     }
 
-    /// Makes the book durable that `look` gives when it is this writer's turn, as far as that is [`safe_to_copy`].
-    /// The other `rows` go into the same batch.
+    /// Takes the write lock, then calls `look` for the address book and persists the part of it that is
+    /// [`safe_to_copy`]. The other `rows` are committed in the same batch.
     pub async fn write<E: Env>(
         &self,
         env: &E,
@@ -48,7 +48,8 @@ impl Saved {
         Ok(())
     }
 
-    /// Compares the stores that count as saved with the row itself. A row that cannot be read proves nothing.
+    /// Asserts that every store which counts as persisted is in the stored row. Skips the check if the row cannot be
+    /// read.
     pub fn assert_in_row(&self, engine: &Engine) {
         let Ok(Some(row)) = engine.view().get(Table::Meta, ADDRESS_BOOK) else { return };
         let Ok(AddressBook { stores, .. }) = decode(&row) else { return };
@@ -57,8 +58,8 @@ impl Saved {
     }
 }
 
-/// The part of `address_book` that may be saved. Without its own addresses a copy of the folder could not tell that it
-/// has moved, so it must not find those of other nodes either.
+/// Returns the part of `address_book` that may be persisted. Without its own addresses, a copy of the data directory
+/// could not tell that it has moved, so it must not find the other nodes' addresses either.
 fn safe_to_copy(mut address_book: AddressBook, own: Identity) -> AddressBook {
     if own.store.is_none() && saved_addresses(&address_book, own).is_none() {
         address_book.stores.clear();
@@ -67,14 +68,14 @@ fn safe_to_copy(mut address_book: AddressBook, own: Identity) -> AddressBook {
     address_book
 }
 
-/// The addresses that the address book has for this folder. A new store saves that book before it saves its own id, so
-/// until then the folder's token has to find them.
+/// Returns this node's own raft and client addresses as recorded in `address_book`. A new store persists the book
+/// before its store id, so until then the lookup uses the node token.
 pub(in crate::node) fn saved_addresses(address_book: &AddressBook, own: Identity) -> Option<[String; 2]> {
     let is_own = |store: &&StoreInfo| if own.store.is_none() { store.node == own.node } else { store.id == own.store };
     address_book.stores.values().find(is_own).map(store_addresses)
 }
 
-/// The raft address and the client address.
+/// Returns the raft address and the client address of `store`.
 pub(in crate::node) fn store_addresses(store: &StoreInfo) -> [String; 2] {
     [store.raft_address.clone(), store.client_address.clone()]
 }
@@ -87,7 +88,8 @@ mod tests {
         wire::StoreState,
     };
 
-    /// Otherwise a copy of that folder would not know that it has moved, and would call its original's cluster.
+    /// Without its own addresses, a copy of the data directory would not know that it has moved, and would contact the
+    /// original's cluster.
     #[test]
     fn a_folder_in_the_midst_of_its_registration_knows_its_addresses() {
         let store = StoreInfo {

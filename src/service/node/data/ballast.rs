@@ -1,6 +1,7 @@
-//! A file that reserves space for a start. Other programs may fill the disk to the last byte, and a start needs some
-//! space to write the batches of the journals into the data files. So a start on a full disk removes this file, and the
-//! node runs and serves reads. The file is written again when there is space for it beside the reserve.
+//! The ballast file, which reserves disk space for a start. Other programs may fill the disk to the last byte, but a
+//! start needs some space to write the WAL batches into the data files. So a start on a full disk deletes this file,
+//! and the node can run and serve reads. The file is recreated once there is room for it in addition to the disk
+//! reserve.
 
 use std::{io, path::Path};
 
@@ -12,31 +13,32 @@ use crate::{
 
 const NAME: &str = "ballast";
 
-/// The bytes that a start writes, about.
+/// The maximum size of the ballast file, which is roughly the number of bytes that a start writes.
 const BYTES_MAX: u64 = 128 << 20;
 
-/// Bytes that a start writes for a row in each of a journal's two segments: the pages of redb that the rows are in, and
-/// half as much for all else.
+/// The bytes that a start writes per row of segment capacity: one redb page for a row in each of the two WAL segments,
+/// plus 50% for everything else.
 const ROW_BYTES: u64 = 3 * 4096;
-/// Rows that a segment takes however little space is reserved.
+/// The minimum row capacity of a WAL segment, no matter how little space is reserved.
 const ROWS_MIN: u64 = 2048;
 
-/// Bytes of one write.
+/// The size in bytes of each write to the ballast file.
 const PIECE_BYTES: u64 = 1 << 20;
-/// Writes between two syncs. One sync of the whole file would hold up each commit on this disk.
+/// The number of writes between two syncs. Syncing the whole file at once would stall every commit on this disk.
 const PIECES_PER_SYNC: u64 = 8;
 
-/// The file's length. A small reserve means a small disk.
+/// Returns the size of the ballast file in bytes. It shrinks with `reserve`, because a small reserve implies a small
+/// disk.
 fn length(reserve: u64) -> u64 {
     BYTES_MAX.min(reserve / 4)
 }
 
-/// Rows that may be in one segment of a journal, so that the file suffices for a start.
+/// Returns the maximum number of rows per WAL segment for which the ballast frees enough space for a start.
 pub(super) fn segment_rows(reserve: u64) -> usize {
     (length(reserve) / ROW_BYTES).max(ROWS_MIN) as usize
 }
 
-/// Removes the file if the disk has no other space for a start.
+/// Deletes the ballast file if the disk has no other space for a start.
 pub(super) fn give_up<D: Disk>(disk: &D, folder: &Path, reserve: u64) -> io::Result<()> {
     let available = disk.space(folder)?.available;
     if available >= length(reserve) || !disk.list(folder)?.iter().any(|name| name == NAME) {
@@ -47,7 +49,7 @@ pub(super) fn give_up<D: Disk>(disk: &D, folder: &Path, reserve: u64) -> io::Res
     disk.sync_dir(folder)
 }
 
-/// Writes the file, if it is missing and there is space for it beside the reserve.
+/// Creates the ballast file if it is missing or too short, and the disk has room for it in addition to `reserve`.
 pub(in crate::node) fn keep<D: Disk>(disk: &D, folder: &Path, reserve: u64) -> io::Result<()> {
     let (path, length) = (folder.join(NAME), length(reserve));
     let found = disk.open(&path).and_then(|file| file.len()).unwrap_or(0);
@@ -62,7 +64,7 @@ pub(in crate::node) fn keep<D: Disk>(disk: &D, folder: &Path, reserve: u64) -> i
     disk.sync_dir(folder)
 }
 
-/// Random bytes, since a file system that compresses would reserve nothing for others.
+/// Fills the file with random bytes, because a compressing file system would not reserve space for compressible ones.
 fn fill<D: Disk>(disk: &D, path: &Path, length: u64) -> io::Result<()> {
     let mut rng = Rng::new(length);
     let piece: Vec<u8> = (0..=PIECE_BYTES.min(length) / 8).flat_map(|_| rng.id().to_le_bytes()).collect();

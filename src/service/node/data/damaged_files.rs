@@ -1,18 +1,17 @@
-//! The files by which a data folder remembers that it is damaged. They stand beside the engines, since those may not
-//! open.
+//! The files that record corruption in a data directory. They are separate from the engines, which may fail to open.
 //!
 //! | file | meaning |
 //! |---|---|
-//! | `store.peers` | Other nodes keep a majority of each shard and of Prophet without this one. See [`Contacts`]. |
-//! | `store.damaged` | A page is damaged or unreadable, and the node goes on as well as it can. See [`Mark`]. |
-//! | `store.given-up` | The next start sets the files aside. |
-//! | `damaged-N.*` | These files were set aside. `damaged-N.txt` has the error. |
-//! | `displaced-N.*` | These files made room for those that were taken back. |
+//! | `store.peers` | Each shard and Prophet keep a quorum without this node. See [`Contacts`]. |
+//! | `store.damaged` | A page is corrupt or unreadable, and the node runs as well as it can. See [`Mark`]. |
+//! | `store.given-up` | The files are abandoned, and the next start quarantines them. |
+//! | `damaged-N.*` | Quarantined files. `damaged-N.txt` contains the error. |
+//! | `displaced-N.*` | Files that were moved away when quarantined ones were taken back. |
 //!
 //! Invariants:
-//! - here a file with data is renamed or removed only with a [`Proof`] of [`crate::folder_life`] (by construction);
-//! - `store.given-up` is durable before the first file is renamed, and is renamed after the last. So a power cut never
-//!   leaves a part of the old files in use (test `a_refill_survives_a_power_cut_at_each_step`).
+//! - this module renames or deletes a data file only with a [`Proof`] from [`crate::folder_life`] (by construction);
+//! - `store.given-up` is durable before the first file is renamed, and is itself renamed last. So a power failure never
+//!   leaves only some of the old files in use (test `a_refill_survives_a_power_cut_at_each_step`).
 
 use std::{collections::BTreeSet, io, path::PathBuf};
 
@@ -35,36 +34,38 @@ const GIVEN_UP: &str = "store.given-up";
 const ASIDE: &str = "damaged-";
 const DISPLACED: &str = "displaced-";
 
-/// The parts of the names of the files that are set aside.
+/// The stems and extensions of the files that are quarantined together.
 const STEMS: [&str; 2] = ["store", "prophet"];
 const KINDS: [&str; 6] = ["redb", "journal", "values", "new", "peers", "damaged"];
 
-/// The content of `store.peers`, as JSON.
+/// The peers to contact if the engines cannot be opened. Stored as JSON in `store.peers`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(in crate::node) struct Contacts {
     pub cluster: ClusterId,
     pub store: StoreId,
-    /// The `addr-client` of the stores in use.
+    /// The `addr-client` of every store that has not been removed or given up.
     pub addresses: Vec<String>,
 }
 
-/// A user may keep other files in the folder, such as prophet.toml.
+/// Returns whether `name` is one of the files that are quarantined. Other files, such as a user's `prophet.toml`, stay
+/// in place.
 fn is_of_engine(name: &str) -> bool {
     name.split_once('.').is_some_and(|(stem, kind)| STEMS.contains(&stem) && KINDS.contains(&kind))
 }
 
-/// The numbers of the sets of files whose `names` begin with `prefix`.
+/// Returns the numbers N of all file sets `{prefix}N.*` among `names`.
 fn numbers(names: &[String], prefix: &str) -> BTreeSet<u32> {
     names.iter().filter_map(|name| name.strip_prefix(prefix)?.split_once('.')?.0.parse().ok()).collect()
 }
 
-/// The number for the next set. The last set is continued if a power cut has left it without its text.
+/// Returns the number for the next file set. Reuses the last number if a power failure left that set without its `.txt`
+/// file.
 fn next_number(names: &[String], prefix: &str) -> u32 {
     let is_complete = |number| names.contains(&format!("{prefix}{number}.txt"));
     numbers(names, prefix).last().map_or(1, |last| last + u32::from(is_complete(last)))
 }
 
-/// These files of one folder.
+/// Reads and writes the corruption markers and quarantined files of one data directory.
 #[derive(Clone)]
 pub(in crate::node) struct DamagedFiles<D> {
     disk: D,
@@ -80,7 +81,7 @@ impl<D: Disk> DamagedFiles<D> {
         Ok(self.disk.list(&self.folder).map_err(NodeError::disk)?.iter().any(|name| is_sought(name)))
     }
 
-    /// What the names of the files say. The other fields are false.
+    /// Returns the data directory's status as far as the file names show it. The remaining fields are `false`.
     pub fn look(&self) -> Result<Local, NodeError> {
         let names = self.disk.list(&self.folder).map_err(NodeError::disk)?;
         Ok(Local {
@@ -99,40 +100,41 @@ impl<D: Disk> DamagedFiles<D> {
         self.has(|name| name.starts_with(ASIDE))
     }
 
-    /// The files of long values among those that were set aside.
+    /// Returns the paths of the quarantined value logs.
     pub fn values_aside(&self) -> io::Result<Vec<PathBuf>> {
         let names = self.disk.list(&self.folder)?.into_iter();
         let values = names.filter(|name| name.starts_with(ASIDE) && name.ends_with(".store.values"));
         Ok(values.map(|name| self.folder.join(name)).collect())
     }
 
-    /// The numbers of the sets of files that were set aside. A later set has a higher one.
+    /// Returns the numbers of the quarantined file sets. Later sets have higher numbers.
     pub fn numbers_aside(&self) -> Result<BTreeSet<u32>, NodeError> {
         Ok(numbers(&self.disk.list(&self.folder).map_err(NodeError::disk)?, ASIDE))
     }
 
-    /// The path that the file `name` has in such a set.
+    /// Returns the path of the file `name` in the quarantined set `number`.
     pub fn path_aside(&self, number: u32, name: &str) -> PathBuf {
         self.folder.join(format!("{ASIDE}{number}.{name}"))
     }
 
-    /// `None` if the file is missing, empty or unreadable.
+    /// Reads the contacts from `store.peers`. Returns `None` if the file is missing, empty or unreadable.
     pub fn contacts(&self) -> Option<Contacts> {
         serde_json::from_slice(&self.disk.read(&self.folder.join(PEERS)).ok()?).ok()
     }
 
-    /// Likewise, for files that were set aside.
+    /// Reads the contacts of the quarantined set `number`. Returns `None` if the file is missing, empty or unreadable.
     pub fn contacts_aside(&self, number: u32) -> Option<Contacts> {
         serde_json::from_slice(&self.disk.read(&self.path_aside(number, PEERS)).ok()?).ok()
     }
 
-    /// The errors of earlier runs that have met a bad page.
+    /// Reads the corruption marker, which lists the errors of earlier runs that hit a bad page.
     pub fn mark(&self) -> Result<Option<Mark>, NodeError> {
         let read = || self.disk.read(&self.folder.join(DAMAGED)).map_err(NodeError::disk);
         let text = self.has(|name| name == DAMAGED)?.then(read).transpose()?;
         Ok(text.map(|text| String::from_utf8_lossy(&text).lines().map(FileFault::parse).collect()))
     }
 
+    /// Runs `work` on a disk thread, and then syncs the directory.
     async fn change(&self, work: impl FnOnce(&Self) -> io::Result<()> + Send + 'static) -> Result<(), NodeError> {
         let files = self.clone();
         let change = move || work(&files).and_then(|()| files.disk.sync_dir(&files.folder));
@@ -141,14 +143,15 @@ impl<D: Disk> DamagedFiles<D> {
 
     fn write(&self, name: &str, text: &str) -> io::Result<()> {
         let file = self.disk.create(&self.folder.join(name))?;
-        // On a full disk the name has to do.
+        // Tolerate a full disk: the file's existence is enough, even without its content.
         match file.write_at(0, text.as_bytes()) {
             Err(error) if error.kind() != io::ErrorKind::StorageFull => Err(error),
             _ => file.sync(),
         }
     }
 
-    /// False on a full disk, where the file keeps its old content or has none.
+    /// Writes `contacts` to `store.peers`. Returns `false` if the disk is full, in which case the file keeps its old
+    /// content or is left empty.
     pub async fn save_contacts(&self, contacts: &Contacts) -> Result<bool, NodeError> {
         let (text, has_file) = (serde_json::to_string(contacts).expect("it is JSON"), self.has_peers()?);
         self.change(move |files| {
@@ -182,12 +185,12 @@ impl<D: Disk> DamagedFiles<D> {
         self.disk.rename(&self.folder.join(from), &self.folder.join(to))
     }
 
-    /// Lets the next start set the files aside.
+    /// Abandons the data files by writing `store.given-up`, so that the next start quarantines them.
     pub async fn give_up(&self, proof: Proof<GiveUp>) -> Result<(), NodeError> {
         self.change(move |files| files.write(GIVEN_UP, &proof.why)).await
     }
 
-    /// Renames the files of both engines, which were given up.
+    /// Quarantines the abandoned files of both engines by renaming them to `damaged-N.*`.
     pub async fn set_aside(&self, _: Proof<SetAside>) -> Result<(), NodeError> {
         self.change(|files| {
             let names = files.disk.list(&files.folder)?;
@@ -203,15 +206,17 @@ impl<D: Disk> DamagedFiles<D> {
         .await
     }
 
-    /// Puts the last set that was set aside in the place of the present files. Gives the pattern of their
-    /// new names. After a power cut it must be repeated: a start in between fails, or sets the files aside again.
+    /// Moves the latest quarantined set back in place of the current files. Returns the pattern of the displaced files'
+    /// new names. After a power failure the call must be repeated: a start in between either fails or quarantines the
+    /// files again.
     pub async fn take_back(&self, proof: Proof<TakeBack>) -> Result<String, NodeError> {
         let number = proof.number;
         let mut names = self.disk.list(&self.folder).map_err(NodeError::disk)?;
         let (aside, displaced) =
             (format!("{ASIDE}{number}."), format!("{DISPLACED}{}.", next_number(&names, DISPLACED)));
         let pattern = format!("{displaced}*");
-        // A repeat could not open the store's file without the others, and so could not tell whose it is.
+        // Move `store.redb` first. A retry could not open it without its companion files, and so could not tell which
+        // store it belongs to.
         names.sort_by_key(|name| name != "store.redb");
         self.change(move |files| {
             let rename =
@@ -229,7 +234,7 @@ impl<D: Disk> DamagedFiles<D> {
         Ok(pattern)
     }
 
-    /// Removes each set of files that were set aside and name the cluster of the `proof`.
+    /// Deletes every quarantined file set that belongs to the cluster in `proof`.
     pub async fn remove_aside(&self, proof: Proof<Remove>) -> Result<(), NodeError> {
         for number in self.numbers_aside()? {
             if self.contacts_aside(number).is_some_and(|contacts| contacts.cluster == proof.cluster) {
@@ -247,7 +252,8 @@ impl<D: Disk> DamagedFiles<D> {
             let names = files.disk.list(&files.folder)?;
             let paths = names.iter().filter(|name| name.starts_with(&prefix)).map(|name| files.folder.join(name));
             paths.filter(|path| *path != peers).try_for_each(|path| files.disk.remove(&path))?;
-            // This file names the cluster, without which the next start would keep what a power cut has left.
+            // Delete the contacts file last, because it identifies the cluster. Without it, the next start would keep
+            // any files left by a power failure.
             files.disk.sync_dir(&files.folder)?;
             files.disk.remove(&peers)
         })

@@ -1,4 +1,4 @@
-//! A node's data folder: its lock, its engine and the node's record.
+//! A node's data directory: its lock, its engines and the node record.
 
 use std::{
     path::Path,
@@ -32,38 +32,41 @@ pub(super) const ADDRESS_BOOK: &[u8] = b"book";
 const USERS: &[u8] = b"users";
 const POLICY: &[u8] = b"policy";
 pub(in crate::node) const RESTORE: &[u8] = b"restore";
-/// This row is there only while the node waits for its new cluster, see [`crate::node::join::forming`].
+/// The key of a row that exists only while the node waits for its new cluster to be replicated; see
+/// [`crate::node::join::forming`].
 const FORMING: &[u8] = b"forming";
 
 pub(in crate::node) const STORE_FILE: &str = "store.redb";
 pub(in crate::node) const PROPHET_FILE: &str = "prophet.redb";
 
-/// Bytes of page cache for `prophet.redb`.
+/// The size in bytes of the page cache for `prophet.redb`.
 const PROPHET_CACHE_BYTES: usize = 4 << 20;
-/// Bytes of a segment of its journal, at most.
+/// The maximum size in bytes of a segment of Prophet's WAL.
 const PROPHET_ROUND_BYTES: usize = 1 << 20;
 
-/// The node's record.
+/// The node's persistent identity and version history, stored as one metadata row.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(in crate::node) struct Record {
     pub node: NodeToken,
     pub incarnation: Incarnation,
-    /// The latest versions of this folder, the present one last.
+    /// The most recent versions of this data directory, which fencing uses to detect stale copies. The current version
+    /// is last.
     pub versions: Vec<FolderVersion>,
     pub cluster: ClusterId,
     pub store: StoreId,
-    /// The configured name; `None` for the host's.
+    /// The configured node name, or `None` if the node uses the host's name.
     pub name: Option<String>,
     pub membership: Membership,
-    /// Batches of Prophet's file when it was opened last, or when this node left Prophet. After that the file may be
-    /// deleted.
+    /// The number of durable batches in Prophet's file when this record was last saved, such as at a start or on
+    /// leaving Prophet. It keeps the version from going back if a former member's file is deleted.
     pub prophet_batches: u64,
-    /// No build opens the folder that does not know this version.
+    /// The data directory's cluster version. A build that does not support it refuses to open the directory.
     pub version: ClusterVersion,
 }
 
 impl Record {
-    /// Lists the version of the present incarnation, which begins with the batches that these engines have found.
+    /// Appends the current incarnation to the version history, starting at the number of batches that the engines had
+    /// when they were opened.
     pub fn begin_version(&mut self, store: &Engine, prophet: Option<&Engine>) {
         let found = prophet.map_or(0, Engine::found);
         let is_member = matches!(self.membership, Membership::Member(_));
@@ -73,41 +76,41 @@ impl Record {
     }
 }
 
-/// The folder's part in Prophet's group.
+/// The node's membership in Prophet's raft group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::node) enum Membership {
-    /// Not a member, or not yet.
+    /// The node is not a member, or not yet.
     None,
-    /// A member.
+    /// The node is a member with this replica id.
     Member(ReplicaId),
-    /// A former member. It takes part no more.
+    /// The node was a member with this replica id, and no longer participates.
     Removed(ReplicaId),
-    /// It founded a second cluster although it belongs to this one.
+    /// The node founded or joined a second cluster by mistake, although it is a member of the cluster with this id.
     SecondCluster(ClusterId),
 }
 
-/// An open data folder. Its engines hold its lock.
+/// An open data directory. The directory stays locked for as long as its engines are open.
 pub(in crate::node) struct Folder {
     pub engine: Engine,
-    /// Prophet's file, on a Prophet node or a former one.
+    /// Prophet's engine, on a current or former Prophet node.
     pub prophet: Option<Engine>,
     pub record: Record,
     pub address_book: AddressBook,
     pub policy: Option<Policy>,
-    /// Whether the node has `peers`, and has not seen its cluster replicated yet.
+    /// Whether the node must reject writes because it has not yet seen its new cluster fully replicated.
     pub is_forming: bool,
-    /// Its restores, as of this start.
+    /// The restores that this data directory has been through, as of this start.
     pub restores: RestoreRecord,
-    /// The refusal of an earlier start. Only a folder that waits for a restore opens with one.
+    /// The reason why an earlier run was fenced. A fenced data directory opens only to wait for a restore.
     refusal: Option<Refusal>,
     users: Option<Vec<User>>,
 }
 
-/// The tasks that change the record take turns.
+/// The data directory behind a mutex, which serializes the tasks that update its node record.
 pub(in crate::node) type SharedFolder = Arc<AsyncMutex<Folder>>;
 
 impl Folder {
-    /// Opens the folder, or creates it, and begins a new incarnation. The caller has its [`lock`].
+    /// Opens or creates the data directory, and starts a new incarnation. The caller must hold its [`lock`].
     pub async fn open<E: Env>(
         env: &E,
         config: &Config,
@@ -126,16 +129,19 @@ impl Folder {
         let mut restores = read_restores(&engine)?;
         let refusal = check_refusal(config, record.as_ref(), &address_book, &restores)?;
         if let Some(name) = new_restore(config, &restores) {
-            // The snapshots of the replicas may be older than these, and a router takes no older route than it has.
+            // Drop the cached routes. The restored replicas may be older than them, and a router never accepts an older
+            // route than it has.
             address_book.routes.clear();
-            // A new folder has nothing to restore, and must not wait at its next start either.
+            // Mark the name as used: a new data directory has nothing to restore, and must not wait at its next start
+            // either.
             if record.as_ref().is_none_or(|record| record.store.is_none()) {
                 restores.used.push(name.clone());
                 put(env, &engine, RESTORE, encode(&restores)).await?;
             }
         }
         let waits = !config.peers.is_empty() || config.waits_for_replicas;
-        // Before the record, or a crash between the two would leave a folder that seems to be past the wait.
+        // Write the flag before the node record. Otherwise a crash in between would leave a data directory that appears
+        // to have finished waiting.
         if waits && record.as_ref().is_none_or(|record| record.store.is_none()) {
             put(env, &engine, FORMING, vec![1]).await?;
         }
@@ -143,18 +149,19 @@ impl Folder {
         let mut record = admit(env, config, build, record)?;
         record.begin_version(&engine, prophet.as_ref());
         let mut folder = Folder { engine, prophet, record, address_book, policy, is_forming, restores, refusal, users };
-        // The new version shares the batch of the new incarnation. A batch before it would let an old copy that crashes
-        // in between pass for a later state of the folder.
+        // Persist the new cluster version in the same batch as the new incarnation. With a separate batch before it, a
+        // stale copy that crashed in between could pass for a later state of the data directory.
         folder.raise_version();
         folder.save(env).await?;
-        // After the record, so that an older build refuses the folder by its version.
+        // Raise the file format only after saving the record, so that a release which cannot read the format rejects
+        // the data directory by its cluster version.
         let (engine, disk, path) = (folder.engine.clone(), env.disk().clone(), config.dir_data.join(STORE_FILE));
         env.disk().offload(move || migrate::raise_format(&engine, &disk, &path)).await?;
         Ok(folder)
     }
 
-    /// Gives the folder of an older release the oldest version of this build. A folder without a store gets its version
-    /// when it registers.
+    /// Raises a data directory from an old release to the oldest cluster version that this build supports. A data
+    /// directory without a store gets its version when it registers.
     fn raise_version(&mut self) {
         if self.record.store.is_none() {
             return;
@@ -169,20 +176,20 @@ impl Folder {
         self.address_book.version = migrate::raised(self.address_book.version);
     }
 
-    /// Makes the record durable.
+    /// Persists the node record.
     pub async fn save<E: Env>(&mut self, env: &E) -> Result<(), EngineError> {
         let batches = self.prophet.as_ref().map_or(0, |prophet| prophet.durable().load(Ordering::Acquire));
         self.record.prophet_batches = self.record.prophet_batches.max(batches);
         put(env, &self.engine, RECORD, encode(&self.record)).await
     }
 
-    /// The users of the cluster, as Prophet sent them last.
+    /// Returns the cluster's users as last received from Prophet, or `None` if this node has never received them.
     pub fn known_users(&self) -> Option<Vec<User>> {
         planted!(ForgetUsers, return Some(Vec::new()));
         self.users.clone()
     }
 
-    /// Admission for this run, with the memory of the last one.
+    /// Creates the fencing state machine for this run, from the state that the previous run saved.
     pub fn admission(&self, config: &Config) -> Admission {
         let own = OwnFolder {
             node: self.record.node,
@@ -206,12 +213,13 @@ fn read_restores(engine: &Engine) -> Result<RestoreRecord, EngineError> {
     Ok(engine.view().get(Table::Meta, RESTORE)?.map(|row| decode(&row)).transpose()?.unwrap_or_default())
 }
 
-/// The value of `restored`, unless the folder has used that name.
+/// Returns the restore name from the `restored` key, unless this data directory has already used that name.
 pub(in crate::node) fn new_restore<'a>(config: &'a Config, restores: &RestoreRecord) -> Option<&'a String> {
     config.restored.as_ref().filter(|name| !restores.used.contains(name))
 }
 
-/// Fails if an earlier start was refused, unless the folder is to wait for a restore. Gives the refusal in that case.
+/// Fails if the data directory cannot be migrated, or if an earlier run was fenced. A fenced directory may still open
+/// to wait for a restore, in which case the fencing reason is returned.
 fn check_refusal(
     config: &Config,
     record: Option<&Record>,
@@ -235,12 +243,12 @@ fn check_migration(config: &Config, version: ClusterVersion, is_restore: bool) -
         .map_err(|why| NodeError::Start(format!("dir-data = {:?}: {why}", config.dir_data.display().to_string())))
 }
 
-/// Frees the space that was reserved for a start, if the disk has no other.
+/// Deletes the ballast file if the disk has no other space for a start.
 pub(in crate::node) fn make_room<E: Env>(env: &E, config: &Config) -> Result<(), NodeError> {
     ballast::give_up(env.disk(), &config.dir_data, config.limits.disk_reserve).map_err(NodeError::disk)
 }
 
-/// Opens an engine of the folder, or creates it. Migrates the folder first if the file has format 6.
+/// Opens or creates the engine with the data file `name`. If that file has format 6, migrates the data directory first.
 async fn open_engine<E: Env>(
     env: &E,
     config: &Config,
@@ -262,7 +270,7 @@ async fn migrate_format6<E: Env>(env: &E, config: &Config, lock: SharedLock) -> 
     let (disk, folder, began) = (env.disk().clone(), config.dir_data.clone(), env.now());
     log::info!("the data folder has format 6: migrating it, which copies all rows");
     let migrate = move || {
-        // The work may outlast a node that is stopped.
+        // Hold the directory lock here, because the migration may outlive a node that is stopped.
         let _lock = lock;
         format6::migrate(&disk, &folder, &parts)
     };
@@ -271,13 +279,13 @@ async fn migrate_format6<E: Env>(env: &E, config: &Config, lock: SharedLock) -> 
     Ok(())
 }
 
-/// Bytes of a segment of the journal of the file `name`.
+/// Returns the WAL segment size in bytes for the engine with the data file `name`.
 fn segment_bytes(config: &Config, name: &str) -> usize {
     let bytes = config.limits.segment_bytes();
     if name == STORE_FILE { bytes } else { bytes.min(PROPHET_ROUND_BYTES) }
 }
 
-/// Opens an engine of today's format, or creates it.
+/// Opens or creates an engine in the current file format.
 async fn open_current<E: Env>(
     env: &E,
     config: &Config,
@@ -287,7 +295,8 @@ async fn open_current<E: Env>(
     let (opener, path) = (env.disk().clone(), config.dir_data.join(name));
     let limits = &config.limits;
     let space = env.disk().space(&config.dir_data).map_err(|error| EngineError::Disk(error.to_string()))?;
-    // The space that the ballast has freed for this start may be gone by the next flush.
+    // Checkpoint while opening if the disk is nearly full, because the space that the ballast freed may be gone by the
+    // next flush.
     let is_disk_short = space.available <= 2 * limits.disk_reserve;
     let sizes = match name {
         STORE_FILE => Sizes {
@@ -308,7 +317,7 @@ async fn open_current<E: Env>(
     env.disk().offload(move || Engine::open_with(&opener, &path, &sizes).map(|engine| engine.with_lock(lock))).await
 }
 
-/// Records that the node has seen its cluster replicated.
+/// Records that the node has seen its cluster replicated, so that later starts do not wait for that again.
 pub(in crate::node) async fn end_forming<E: Env>(env: &E, engine: &Engine) -> Result<(), EngineError> {
     let mut batch = Batch::new(engine.view());
     batch.delete(Table::Meta, FORMING.to_vec());
@@ -316,11 +325,12 @@ pub(in crate::node) async fn end_forming<E: Env>(env: &E, engine: &Engine) -> Re
     env.disk().offload(move || engine.commit(batch)).await
 }
 
-/// Makes the policy durable, and its users in the same batch.
+/// Persists the policy and its users in one batch.
 pub(in crate::node) async fn save_policy<E: Env>(env: &E, engine: &Engine, policy: &Policy) -> Result<(), EngineError> {
     put_all(env, engine, vec![(POLICY, encode(policy)), (USERS, encode(&policy.users))]).await
 }
 
+/// Commits one metadata row.
 pub(in crate::node) async fn put<E: Env>(
     env: &E,
     engine: &Engine,
@@ -337,22 +347,24 @@ pub(super) async fn put_all<E: Env>(env: &E, engine: &Engine, rows: Vec<(&[u8], 
     env.disk().offload(move || engine.commit(batch)).await
 }
 
-/// Whether a file of this name in a data folder is a node's.
+/// Returns whether a file called `name` in a data directory belongs to the node, as opposed to the user.
 pub fn is_own_file(name: &str) -> bool {
     ["LOCK", "ballast", ".gitkeep", "store.", "prophet.", "damaged-", "displaced-"]
         .iter()
         .any(|own| name.starts_with(own))
 }
 
-/// Whether a node with `config` would take the folder. `disk` must keep its writes to itself.
+/// Checks whether a node with `config` would accept its data directory. The check opens the engines, so `disk` must not
+/// pass writes through to the real files.
 pub fn check_folder<E: Env>(env: &E, disk: &impl Disk, config: &Config) -> Result<(), NodeError> {
     doubt_of_folder(env, disk, config).map(drop)
 }
 
-/// As [`check_folder`], and gives the warning with which the node would start.
+/// Checks the data directory like [`check_folder`], and also returns the warning that the node would log at startup, if
+/// any.
 pub fn doubt_of_folder<E: Env>(env: &E, disk: &impl Disk, config: &Config) -> Result<Option<String>, NodeError> {
     let open = |name: &str| match Engine::open(disk, &config.dir_data.join(name)) {
-        // A start migrates such a file.
+        // A file in format 6 is acceptable, because a start migrates it.
         Err(error) if format6::needs_migration(&error) => {
             check_migration(config, format6::CLUSTER_VERSION, config.restored.is_some()).map(|()| None)
         }
@@ -366,7 +378,8 @@ pub fn doubt_of_folder<E: Env>(env: &E, disk: &impl Disk, config: &Config) -> Re
     Ok(unlisted_member(config).filter(|_| matches!(record.membership, Membership::Member(_))))
 }
 
-/// The words for a member of Prophet, if `peers` lacks its host.
+/// Returns the warning to show on a Prophet member whose host is missing from `peers`, or `None` if the host is listed
+/// or there is no list.
 pub(in crate::node) fn unlisted_member(config: &Config) -> Option<String> {
     let host = config.host.as_ref().filter(|host| !config.peers.is_empty() && !config.peers.contains(host))?;
     Some(format!(
@@ -375,7 +388,7 @@ pub(in crate::node) fn unlisted_member(config: &Config) -> Option<String> {
     ))
 }
 
-/// Creates the folder if it is missing, and keeps other processes out of it.
+/// Creates the data directory if it is missing, and locks it against other processes.
 pub(in crate::node) fn lock<D: Disk>(disk: &D, folder: &Path) -> Result<Box<dyn Lock>, NodeError> {
     let start = |what: &str, error: std::io::Error| {
         NodeError::Start(format!("dir-data = {:?}: {what}: {error}", folder.display().to_string()))
@@ -390,19 +403,21 @@ pub(in crate::node) fn lock<D: Disk>(disk: &D, folder: &Path) -> Result<Box<dyn 
     })
 }
 
+/// The node's metadata rows: its record, its address book, the users and the policy.
 type Known = (Option<Record>, AddressBook, Option<Vec<User>>, Option<Policy>);
 
 pub(in crate::node) fn read(engine: &Engine) -> Result<Known, EngineError> {
     let view = engine.view();
     let record = view.get(Table::Meta, RECORD)?.map(|row| decode(&row)).transpose()?;
-    // Losing the address book costs time only.
+    // Ignore an address book that fails to decode, because rebuilding it only costs time.
     let address_book = view.get(Table::Meta, ADDRESS_BOOK)?.and_then(|row| decode(&row).ok()).unwrap_or_default();
     let users = view.get(Table::Meta, USERS)?.map(|row| decode(&row)).transpose()?;
     let policy = view.get(Table::Meta, POLICY)?.map(|row| decode(&row)).transpose()?;
     Ok((record, address_book, users, policy))
 }
 
-/// The record for this start, if the folder fits the configuration.
+/// Checks the stored record `found` against the configuration and the build, and returns it with the next incarnation.
+/// Creates a record if there is none.
 pub(in crate::node) fn admit<E: Env>(
     env: &E,
     config: &Config,
@@ -413,7 +428,7 @@ pub(in crate::node) fn admit<E: Env>(
     let name = Some(config.prophet.name.clone()).filter(is_chosen);
     let random = env.rng().id();
     let Some(mut record) = found else {
-        // Exact as a JSON number, for readers that have only doubles.
+        // Keep the token within 53 bits, so that JSON readers which use doubles represent it exactly.
         let node = NodeToken(random >> 11);
         let incarnation = Incarnation::NONE.next(env.rng().id());
         return Ok(Record {
@@ -449,10 +464,10 @@ pub(in crate::node) fn admit<E: Env>(
         if !refusal::is_disowned(config, record.incarnation) {
             return Err(second_cluster(config, first, record.incarnation));
         }
-        // The id that counts is in Prophet's own file.
+        // Use a placeholder, because the authoritative replica id is in Prophet's own file.
         record.membership = Membership::Member(ReplicaId::NONE);
     }
-    // With `peers` the node has the addresses of a member, and goes on as one.
+    // With `peers` the node still has a member's addresses, so it can continue as a member.
     if matches!(record.membership, Membership::Member(_)) && !config.prophet.prophet_node && config.peers.is_empty() {
         return Err(NodeError::Start(format!(
             "prophet.prophet-node = false, but this data folder holds a Prophet member; it cannot be left out silently. \
@@ -465,7 +480,8 @@ pub(in crate::node) fn admit<E: Env>(
     Ok(record)
 }
 
-/// The error that ends a founder whose node belongs to the cluster `first`.
+/// Returns the error with which a node exits if its data directory holds a second cluster, although the node is a
+/// member of the cluster `first`.
 pub(in crate::node) fn second_cluster(config: &Config, first: ClusterId, told: Incarnation) -> NodeError {
     NodeError::Identity(format!(
         "dir-data = {:?} holds a second cluster: this node founded or joined it with an empty folder, although it is a \
@@ -504,7 +520,8 @@ mod tests {
         assert_matches!(record.membership, Membership::Member(_));
     }
 
-    /// Otherwise idle nodes would keep each other writing, or a copy that lacks the next write would pass.
+    /// Announcing hidden batches would keep idle nodes writing. Hiding the next batch too would let a copy that lacks
+    /// it pass fencing.
     #[test]
     fn hidden_batches_are_announced_only_with_the_next_one() {
         let batches = Arc::new(std::sync::atomic::AtomicU64::new(10));
@@ -517,7 +534,7 @@ mod tests {
         assert_eq!(identity.durable(), 14, "another batch has come beside the hidden one");
     }
 
-    /// A node that left Prophet may lose Prophet's file, and is no old copy.
+    /// A node that has left Prophet may delete Prophet's file without being mistaken for a stale copy.
     #[tokio::test]
     async fn a_former_member_needs_no_file_of_prophet() {
         let env = RealEnv::new();
@@ -542,7 +559,8 @@ mod tests {
         files.iter().for_each(|file| env.disk().remove(&dir_data.join(file)).unwrap());
     }
 
-    /// A flush runs on a thread of its own, and may outlast the node's tasks.
+    /// The lock must last as long as the engine, because a flush runs on its own thread and may outlive the node's
+    /// tasks.
     #[tokio::test]
     async fn the_folder_is_locked_until_its_engine_is_closed() {
         let env = RealEnv::new();
@@ -556,7 +574,7 @@ mod tests {
         files.iter().for_each(|file| env.disk().remove(&dir_data.join(file)).unwrap());
     }
 
-    /// Otherwise an old copy of a member of Prophet could vote again.
+    /// The version must count Prophet's batches too, or a stale copy of a Prophet member could vote again.
     #[tokio::test]
     async fn a_version_counts_the_batches_of_both_files() {
         let env = RealEnv::new();

@@ -1,4 +1,4 @@
-//! The files of the data folder, and the rows in which a node keeps what it knows of itself.
+//! The files of the data directory, and the metadata rows in which a node stores its own state.
 
 pub(super) mod address_book;
 pub(super) mod ballast;

@@ -1,4 +1,4 @@
-//! The errors with which a node exits when its data folder is refused, now or at an earlier start.
+//! The errors with which a node exits when its data directory is fenced, in this run or an earlier one.
 
 use crate::{
     admission::{Ignored, Refusal},
@@ -9,32 +9,35 @@ use crate::{
     types::{Incarnation, ShardId},
 };
 
-/// The remedy for one node. Its folder may have the last copy of a write unless the others serve.
+/// The advice for recovering a single node. It says to keep the data directory, which may hold the last copy of a write
+/// unless the other nodes serve all shards.
 const REFILL: &str = "If `matrixkv ctl status` on another node shows that all shards are served, move this folder away, \
                       keep it, and start again: the node returns as a new store and gets its data from the others";
 
-/// The remedy for a whole cluster.
+/// The advice for recovering a whole cluster that was restored from volume snapshots.
 const RESTORE: &str = "If the nodes were restored from snapshots, empty no folder: stop all nodes, put the snapshots back, \
                        and start each with restored = NAME (MATRIXKV_RESTORED) and a name that was never used, see \
                        docs/snapshots.md";
 
-/// Whether an administrator vouches for the folder against what others remember of this incarnation.
+/// Returns whether `disown-incarnation` covers `incarnation`. With that key, an administrator vouches for this data
+/// directory against what other nodes remember of the incarnation.
 pub(in crate::node) fn is_disowned(config: &Config, incarnation: Incarnation) -> bool {
     u64::from(incarnation.number()) <= config.disown_incarnation
 }
 
-/// The refusal of an earlier start, unless an administrator has overruled it. `last_run` is the folder's last incarnation.
+/// Returns the reason why an earlier run was fenced, unless an administrator has overridden it. `last_run` is the data
+/// directory's last incarnation.
 pub(in crate::node) fn saved(config: &Config, address_book: &AddressBook, last_run: Incarnation) -> Option<Refusal> {
     Refusal::saved_in(&address_book.versions, last_run)
         .filter(|refusal| config.disown_incarnation < refusal.overruled_from())
 }
 
-/// Fails if there is a [`saved`] refusal.
+/// Fails with the exit error if there is a [`saved`] fencing reason.
 pub(in crate::node) fn check(config: &Config, saved: Option<Refusal>) -> Result<(), NodeError> {
     saved.map_or(Ok(()), |refusal| Err(error(config, refusal, "a node that refused an earlier start")))
 }
 
-/// `witness` names the node that knows.
+/// Returns the exit error for the fencing reason `refusal`. `witness` describes the node that objected.
 pub(in crate::node) fn error(config: &Config, refusal: Refusal, witness: &str) -> NodeError {
     let folder = config.dir_data.display().to_string();
     let number = refusal.overruled_from();
@@ -54,7 +57,8 @@ pub(in crate::node) fn error(config: &Config, refusal: Refusal, witness: &str) -
     }
 }
 
-/// The error of a node whose log has forked. Nothing is saved, so each start compares anew.
+/// Returns the exit error for a node whose raft log has forked from its leader's. The fork is not persisted, so every
+/// start compares the logs again.
 pub(in crate::node) fn forked(config: &Config, Fork { shard, index }: Fork) -> NodeError {
     let folder = config.dir_data.display().to_string();
     let group = if shard == ShardId::METADATA { "Prophet".into() } else { shard.to_string() };
@@ -66,7 +70,7 @@ pub(in crate::node) fn forked(config: &Config, Fork { shard, index }: Fork) -> N
     ))
 }
 
-/// The store `name` with the reason why this node ignores it, for the log and `ctl status`.
+/// Formats the store `name` with the reason why this node ignores it, for the log and `ctl status`.
 pub(in crate::node) fn ignored(name: &str, why: Ignored) -> String {
     match why {
         Ignored::Objects => format!("{name}, whose data folder is of another history and refuses this one"),
@@ -75,9 +79,10 @@ pub(in crate::node) fn ignored(name: &str, why: Ignored) -> String {
     }
 }
 
-/// The remedy of a refusal is an empty folder, with which the first member would found a cluster of its own.
+/// Appends a warning to a fencing `error` if this node would found a new cluster. The error advises restarting with an
+/// empty data directory, which would make the first member do just that.
 pub(in crate::node) fn warn_of_founding(config: &Config, error: NodeError) -> NodeError {
-    // Other `peers` imply a `join`.
+    // No separate check of `peers` is needed, because other peers imply join addresses.
     let would_found = config.prophet.prophet_node
         && config.join_addresses().is_empty()
         && config.prophet.embed_etcd.initial_cluster_state != "existing";
