@@ -1,8 +1,9 @@
-//! The start and the end of a node whose data folder may be an old copy, or that of a store which is gone.
+//! The fencing checks at startup and shutdown, for a data directory that may be a stale copy or belong to a removed
+//! store.
 //!
-//! A starting node asks all stores that it knows for a [challenge](crate::admission), and waits for each for up to an
-//! election timeout. So it does not serve a shard with one replica from a refused folder. It goes on asking the silent
-//! stores, because no node calls a store that is gone.
+//! A starting node requests a [challenge](crate::admission) from every store that it knows, and waits up to an election
+//! timeout for each. This keeps it from serving a single-replica shard from a data directory that would be fenced. It
+//! keeps retrying the unresponsive stores, because no node contacts a removed store on its own.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -23,16 +24,17 @@ use crate::{
     wire::{Request, Response},
 };
 
-/// The interval at which new stores are looked for.
+/// The interval at which the address book is checked for new stores to query.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Answers that may wait.
+/// The capacity of the channel on which the initial queries report their completion.
 const ANSWERS_WAITING: usize = 64;
-/// Pauses before a node is asked again: the first and the longest.
+/// The initial and the maximum backoff before a node is queried again.
 const PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(8));
-/// The time for the disk to save admission's memory at the end.
+/// The timeout for persisting the fencing state when the node exits.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Gives this start an incarnation above the disowned ones. Prophet refuses a lower number than it has seen.
+/// Raises this start's incarnation above `disown-incarnation` if needed, because Prophet rejects a lower number than it
+/// has seen.
 pub(in crate::node) async fn skip_disowned<E: Env>(
     env: &E,
     config: &Config,
@@ -47,7 +49,8 @@ pub(in crate::node) async fn skip_disowned<E: Env>(
     folder.save(env).await
 }
 
-/// Saves the refusal of this node's folder, if the node ends with one. The next start may reach no node that knows.
+/// Persists the fencing reason if the node is exiting because it was fenced. The next start may not reach any node that
+/// would object again.
 pub(in crate::node) async fn save_refusal<E: Env>(context: &Context<E>, error: &NodeError) {
     if error.is_dismissal() {
         context.admission().dismiss();
@@ -61,7 +64,8 @@ pub(in crate::node) async fn save_refusal<E: Env>(context: &Context<E>, error: &
     }
 }
 
-/// Saves the last versions of the other folders at a graceful shutdown, after the last message.
+/// Persists the last known versions of the peers' data directories. Called in a graceful shutdown, after the last
+/// message.
 pub(in crate::node) async fn save_last_versions<E: Env>(context: &Context<E>) {
     let saved = within(&context.env, SAVE_TIMEOUT, context.save_memory()).await;
     if !matches!(saved, Some(Ok(()))) {
@@ -69,8 +73,9 @@ pub(in crate::node) async fn save_last_versions<E: Env>(context: &Context<E>) {
     }
 }
 
-/// Asks the other stores, and raises `may_start` unless one refuses this folder. Stores that this node learns of later
-/// are asked as well, since an older build would not hear of this version otherwise.
+/// Queries all known stores, and raises `may_start` after the first attempts unless one of them fences this data
+/// directory. Stores that are discovered later are queried too, so that they also check and record this directory's
+/// version.
 pub(in crate::node) async fn ask<E: Env>(context: Arc<Context<E>>, peers: Peers, may_start: Raise) {
     let (answer, mut answers) = mpsc::channel(ANSWERS_WAITING);
     let mut asked = BTreeSet::from([context.config.addr_advertise_client.clone()]);
@@ -93,7 +98,7 @@ pub(in crate::node) async fn ask<E: Env>(context: Arc<Context<E>>, peers: Peers,
     }
 }
 
-/// Addresses of stores that were not asked yet.
+/// Returns the client addresses of the stores that have not been queried yet, and adds them to `asked`.
 fn others<E: Env>(context: &Context<E>, asked: &mut BTreeSet<String>) -> Vec<String> {
     let address_book = context.address_book();
     let own = &context.config.addr_advertise_client;
@@ -102,7 +107,8 @@ fn others<E: Env>(context: &Context<E>, asked: &mut BTreeSet<String>) -> Vec<Str
     stores.map(|store| &store.client_address).filter(|address| asked.insert((*address).clone())).cloned().collect()
 }
 
-/// Asks the node at `address` until it answers, or has moved. `first_try` hears of the first answer or failure.
+/// Queries the node at `address` until it has checked and recorded this data directory's version, or has moved.
+/// `first_try` is notified after the first response or failure.
 async fn ask_one<E: Env>(
     context: Arc<Context<E>>,
     peers: Peers,
@@ -114,23 +120,26 @@ async fn ask_one<E: Env>(
     let patience = config.raft.tick_interval * config.raft.election_timeout_ticks as u32;
     let mut backoff = Backoff::new(PAUSES.0, PAUSES.1);
     loop {
-        // Admission passes the answer on only if this folder has the version in it.
+        // Fencing delivers the response only if this data directory contains the version in it.
         let answer = rpc.call(Channel::Client, &address, Request::LastVersion, patience).await;
         if let Some(first_try) = first_try.take() {
-            // The node may have ended.
+            // The receiver is gone if the node has exited.
             let _ = first_try.send(()).await;
         }
         if let Ok(Response::LastVersion(_)) = answer {
-            // Another store may still refuse this folder. If this one remembered it by then, it would refuse the original.
+            // Wait before letting the peer record this version. Another store may still fence this data directory as a
+            // copy, and the peer would then reject the original.
             may_start.raised().await;
             let is_remembered = rpc.call(Channel::Client, &address, Request::NewVersion, patience).await.is_ok();
-            // The node that is meant may be the only one that knows a later version.
+            // Retry if the wrong node responded, because the intended one may be the only node that knows a later
+            // version.
             if is_remembered && !peers.is_wrong(&context.address_book(), Channel::Client, &address) {
                 return;
             }
         }
         env.sleep(env.rng().jitter(backoff.next_delay())).await;
-        // If this node is a copy, the store's original runs at that address, and the allow-list will end.
+        // Stop once the address has left the address book. If this node is a copy, the original store runs there, and
+        // the allow-list that blocks it will be lifted.
         if context.address_book().nodes_at(Channel::Client, &address).next().is_none() {
             return;
         }

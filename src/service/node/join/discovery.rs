@@ -7,7 +7,7 @@ use crate::{
     router::Discovery,
 };
 
-/// Publishes Prophet's state if it has changed.
+/// Publishes Prophet's cluster id, leader and members if they differ from `last`.
 pub(super) fn publish(prophet: &Prophet, last: &mut ProphetStatus, to: &watch::Sender<Discovery>) {
     let status = prophet.status();
     if status != *last {

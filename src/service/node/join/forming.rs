@@ -1,9 +1,10 @@
-//! A cluster begins with one replica of everything. A node with `peers` and a new folder refuses writes until the
-//! shards and Prophet are replicated, so that no acknowledged write depends on one disk. A node with a role file does not
-//! know how many nodes there will be. It serves no key until the shards have `max-replicas` voters.
+//! Holds back writes while a new cluster forms. A cluster starts with a single replica of everything. So a node with
+//! `peers` and a new data directory rejects writes until the shards and Prophet are replicated, and no acknowledged
+//! write depends on one disk. A node whose role is configured without `peers` does not know how many nodes there will
+//! be. It serves no keys until the shards have `max-replicas` voters.
 //!
-//! That holds once. A cluster that later lacks replicas takes writes as any other, also through a node that is new:
-//! such a node learns from a peer that the first time is over. A row in the folder marks the wait across restarts.
+//! This applies only once. A cluster that later lacks replicas accepts writes as usual, even through a new node, which
+//! learns from a peer that the cluster has already formed. A metadata row records the wait across restarts.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,15 +22,16 @@ use crate::{
     types::KeyRange,
 };
 
-/// The pause between two looks at the cluster.
+/// The delay between two checks of the cluster's replication.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// The first lack of each node.
+/// The reason for rejecting writes that a node gives until it has joined its cluster.
 pub(in crate::node) const NOT_JOINED: &str = "this node has not joined it yet";
 
-/// Opens the router's gate when the cluster is replicated.
+/// Waits until the cluster is replicated or a peer reports that it once was, and then starts accepting writes.
 pub(in crate::node) async fn wait<E: Env>(context: Arc<Context<E>>) -> Result<(), NodeError> {
-    // A silent peer makes a round of questions long, and must not delay the look at the cluster.
+    // Run both checks concurrently, because an unreachable peer makes a poll slow and must not delay the check of the
+    // cluster.
     tokio::select! {
         biased;
         () = is_replicated(&context) => {}
@@ -77,7 +79,8 @@ async fn has_been_replicated<E: Env>(context: &Context<E>) {
     }
 }
 
-/// The first thing that keeps a cluster of so many `peers` from being replicated. A node with a role file has none.
+/// Returns the first reason why a cluster with this number of `peers` is not fully replicated, or `None` if it is.
+/// `peers` is zero on a node without a peer list.
 fn lack(status: &ClusterStatus, peers: usize, max_replicas: usize) -> Option<String> {
     if !status.fresh {
         return Some("Prophet does not answer".into());

@@ -1,8 +1,8 @@
-//! How a Prophet node becomes a member: it joins the configured members, founds a cluster, or returns to the cluster
-//! that calls it.
+//! How a Prophet node becomes a member: it joins the configured members, founds a cluster, or rejoins the cluster that
+//! contacts it.
 //!
-//! A cluster calls all its members all the time. So an empty data folder belongs to a new node if no member calls, and
-//! was lost if one does.
+//! A running cluster contacts all its members continuously. So if a member contacts a node whose data directory is
+//! empty, that node has lost its data. Otherwise it is a new node.
 
 use std::time::Duration;
 
@@ -29,35 +29,36 @@ use crate::{
     wire::{JoinReply, JoinRequest, MemberInfo, ProphetReply, Request, Response},
 };
 
-/// The time for one member to answer a join request.
+/// The timeout for one member's response to a join request.
 const JOIN_PATIENCE: Duration = Duration::from_secs(2);
-/// The pause between two rounds of join requests.
+/// The delay between two rounds of join requests.
 const JOIN_PAUSE: Duration = Duration::from_millis(100);
-/// The members of a running cluster call within this time after the first contact: twice the longest pause between two
-/// connects.
+/// The time after a store's first contact within which the members of its cluster will have connected too: twice the
+/// longest delay between two connection attempts.
 const CALL_MARGIN: Duration = Duration::from_secs(2);
 
 /// The result of one round of join requests.
 enum Attempt {
     Joined,
-    /// The node must wait, for this reason.
+    /// The node must retry later, for the given reason.
     Later(String),
     Refused {
         address: String,
         why: String,
-        /// Whether the member of this data folder has left for good.
+        /// Whether this data directory's member was permanently removed.
         is_removed: bool,
     },
 }
 
 impl<E: Env> ProphetTask<E> {
-    /// Joins a cluster or founds one. A node with other `peers` decides by the rule of [`peer_list`].
+    /// Joins a cluster or founds one. A node with other `peers` decides by the rule in [`peer_list`].
     pub(super) async fn enter(&self, engine: &Engine, inbox: &mut Inbox<Input>) -> Result<(), NodeError> {
         let Context { env, config, .. } = &*self.context;
         let (began, mut logged) = (env.now(), String::new());
         let mut members = config.join_addresses();
         let mut rounds = peer_list::Rounds::new();
-        // A call decides for good. Prophet removes a lost member before its node can join, and that ends the calls.
+        // Once a member has contacted this node, the decision to join is final. Prophet removes a lost member before
+        // its node can rejoin, and the contacts stop at that point.
         let mut is_called = false;
         loop {
             let verdict = if peer_list::has_other_peers(config) && !is_called {
@@ -86,7 +87,7 @@ impl<E: Env> ProphetTask<E> {
                 is_called |= self.listen_for_members(inbox, &mut members).await?;
                 continue;
             }
-            // This node has nobody to ask, so it listens for the rest of `founding-wait` in one piece.
+            // This node has nobody to ask, so it listens for the rest of `founding-wait` without interruption.
             let rest = config.prophet.founding_wait.saturating_sub(waited);
             if let Some(member) = self.next_caller(inbox, if rest.is_zero() { JOIN_PAUSE } else { rest }).await? {
                 probe!(Founding, "a founder with an empty folder returns to the cluster that calls it");
@@ -96,19 +97,21 @@ impl<E: Env> ProphetTask<E> {
         }
     }
 
-    /// The reason not to found a cluster although this node knows of none to join. It has been looking for `waited`.
+    /// Returns the reason not to found a cluster yet, although this node knows of none to join. `waited` is how long it
+    /// has been looking.
     fn obstacle_to_founding(&self, waited: Duration) -> Result<Option<String>, NodeError> {
         let config = &self.context.config;
         let wait = config.prophet.founding_wait;
         let contact = *self.contact.borrow();
         planted!(FoundTwice, let contact = None);
-        // A new cluster would answer that the keys of the old one are missing.
+        // Never found a cluster next to quarantined files: it would report all keys of the old cluster as missing.
         Ok(if DamagedFiles::new(&self.context.env, config).has_files_aside()? {
             Some("it has set damaged files aside, and waits for its old cluster, see docs/disasters.md".into())
         } else if config.prophet.embed_etcd.initial_cluster_state == "existing" {
             Some("it waits for its old cluster, since initial-cluster-state = \"existing\" forbids to found one".into())
         } else if let Some(store) = contact {
-            // Other peers may still return with the cluster. Without any, the configuration must name a member.
+            // Other peers may still come back with the cluster, so keep waiting for them. Without any, fail: the
+            // configuration must specify a member.
             if !peer_list::has_other_peers(config) && waited >= wait + wait.max(CALL_MARGIN) {
                 return Err(refuse_to_found(&store));
             }
@@ -118,12 +121,13 @@ impl<E: Env> ProphetTask<E> {
                 store.cluster
             ))
         } else {
-            // The members and the stores of an old cluster call within this time.
+            // Wait for `founding-wait`, within which the members and stores of an existing cluster would contact this
+            // node.
             (waited < wait).then(|| "it is about to found a new cluster".into())
         })
     }
 
-    /// Gives clients the reason for which this node is no member yet, and logs it if it differs from the last one.
+    /// Reports to clients why this node is not a member yet, and logs the reason if it has changed.
     fn report_wait(&self, why: String, logged: &mut String) {
         if why != *logged {
             log::info!(why, "not a member of Prophet yet");
@@ -132,7 +136,7 @@ impl<E: Env> ProphetTask<E> {
         }
     }
 
-    /// The address of the first member of a running cluster that calls within `wait`.
+    /// Returns the peer address of the first member of a running cluster that contacts this node within `wait`.
     async fn next_caller(&self, inbox: &mut Inbox<Input>, wait: Duration) -> Result<Option<String>, NodeError> {
         let until = self.context.env.now() + wait;
         while let Some(input) = within(&self.context.env, until.since(self.context.env.now()), inbox.recv()).await {
@@ -144,8 +148,8 @@ impl<E: Env> ProphetTask<E> {
         Ok(None)
     }
 
-    /// The sender of a raft message counts this node among its members. All other requests hear that Prophet is not
-    /// running here yet.
+    /// Handles an input while Prophet is not running on this node. For a raft message, returns the sender's peer
+    /// address, because the sender considers this node a member. Requests are rejected.
     pub(super) fn caller(&self, input: Input) -> Option<String> {
         let (ticket, reply) = match input {
             Input::Raft { from, .. } => {
@@ -163,7 +167,7 @@ impl<E: Env> ProphetTask<E> {
     }
 
     async fn found(&self, engine: &Engine) -> Result<(), NodeError> {
-        // Exact as a JSON number, for readers that have only doubles.
+        // Keep the id within 53 bits, so that JSON readers which use doubles represent it exactly.
         let cluster = ClusterId(self.context.env.rng().id() >> 11);
         let founder = MemberInfo { id: ReplicaId(1), voter: true, ..own_info(&self.context) };
         let mut batch = Batch::new(engine.view());
@@ -176,15 +180,16 @@ impl<E: Env> ProphetTask<E> {
         self.become_member(cluster, founder.id).await
     }
 
-    /// Joins again after this member was replaced. Its store serves meanwhile, so no refusal ends the node. False if
-    /// an administrator has removed the member since.
+    /// Rejoins Prophet after this member was replaced. A rejection does not exit the node, because its store keeps
+    /// serving. Returns `false` if an administrator has removed the member in the meantime.
     pub(super) async fn join_again(&self, engine: &Engine, inbox: &mut Inbox<Input>) -> Result<bool, NodeError> {
         probe!(Membership, "a member of Prophet that was replaced joins again");
         log::info!("this member of Prophet was replaced, and joins again");
         let mut members = self.context.config.join_addresses();
         let mut logged = String::new();
         loop {
-            // The founder has no `join`, and the members may change while this node waits.
+            // Add the members from the address book, because the founder has no `join`, and the members may change
+            // while this node waits.
             members.extend(self.context.address_book().members.iter().map(|member| member.peer_address.clone()));
             members.retain(|address| *address != self.context.config.peer_address());
             members.sort();
@@ -198,7 +203,7 @@ impl<E: Env> ProphetTask<E> {
         }
     }
 
-    /// Asks each of `members` once, and adds the leaders that they name.
+    /// Sends a join request to each of `members` once, and adds any leader that they refer to.
     async fn try_to_join(&self, engine: &Engine, members: &mut Vec<String>) -> Result<Attempt, NodeError> {
         let request = JoinRequest { member: own_info(&self.context), build: self.context.build };
         let mut later = None;
@@ -224,7 +229,8 @@ impl<E: Env> ProphetTask<E> {
         ))
     }
 
-    /// Pauses, and adds the members that call meanwhile. Whether one has called.
+    /// Waits before the next join attempt, and adds the members that contact this node in the meantime. Returns whether
+    /// any did.
     async fn listen_for_members(&self, inbox: &mut Inbox<Input>, members: &mut Vec<String>) -> Result<bool, NodeError> {
         let until = self.context.env.now() + self.context.env.rng().jitter(JOIN_PAUSE);
         let mut is_called = false;
@@ -242,10 +248,11 @@ impl<E: Env> ProphetTask<E> {
         self.context.env.disk().offload(move || engine.commit(batch)).await
     }
 
-    /// The group's rows are durable already. After a crash in between, the node founds or joins again and overwrites
-    /// them.
+    /// Persists the membership in the node record, after the raft group's rows have been made durable. After a crash
+    /// between the two, the node founds or joins again and overwrites those rows.
     async fn become_member(&self, cluster: ClusterId, id: ReplicaId) -> Result<(), NodeError> {
-        // A member does not join again after a restart, so it would not inherit the allow-list again.
+        // Persist the allow-list first. A member does not join again after a restart, so it could not inherit the list
+        // a second time.
         moves::save(&self.context).await?;
         let mut folder = self.folder.lock().await;
         check_cluster(folder.record.cluster, cluster)?;
@@ -258,7 +265,7 @@ impl<E: Env> ProphetTask<E> {
     }
 }
 
-/// This node as a new member.
+/// Describes this node as a new Prophet member, which has no replica id and no vote yet.
 pub(super) fn own_info<E: Env>(context: &Context<E>) -> MemberInfo {
     let config = &context.config;
     MemberInfo {

@@ -1,6 +1,6 @@
-//! The mistakes of a start that show only beside the `peers`: they have founded other clusters, one of them has lost
-//! its data folder before the first write, or the list has lost a member. Each is named in the log, `/ready` and the
-//! status, and none is mended here, since the remedies move data away.
+//! Detects setup mistakes that show only when comparing with the `peers`: some have founded other clusters, one has
+//! lost its data directory before the first write, or a member is missing from the list. Each mistake is reported in
+//! the log, `/ready` and the status. None is fixed automatically, because the remedies move data away.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -17,13 +17,15 @@ use crate::{
     types::NodeToken,
 };
 
-/// The pause between two rounds of questions: while something is in doubt, and otherwise.
+/// The delay between two polls of the peers while something looks wrong.
 const PAUSE: Duration = Duration::from_secs(1);
+/// The delay between two polls of the peers while everything looks fine.
 const CALM_PAUSE: Duration = Duration::from_secs(20);
-/// The time for a peer to list the members of Prophet.
+/// The timeout for fetching Prophet's member list from a peer.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Asks the peers again and again, since a peer may be started later or with another folder.
+/// Polls the peers for setup mistakes until the node stops, because a peer may start later or with another data
+/// directory.
 pub(in crate::node) async fn watch_peers<E: Env>(
     context: Arc<Context<E>>,
     prophet: ProphetMailbox<E>,
@@ -34,7 +36,8 @@ pub(in crate::node) async fn watch_peers<E: Env>(
     loop {
         let unlisted = unlisted_member(&context.config).filter(|_| prophet.is_open());
         doubt(&context, "member", unlisted.as_deref());
-        // A copy of a cluster calls only the nodes that were copied with it.
+        // Skip the poll while there is an allow-list, because a copy of a cluster may contact only the nodes that were
+        // copied with it.
         let answers = if context.network.allowed().is_set() { Vec::new() } else { rounds.ask(&context).await };
         let is_complete = answers.iter().all(Result::is_ok);
         let own = peer_list::standing(&context, false);
@@ -54,9 +57,10 @@ pub(in crate::node) async fn watch_peers<E: Env>(
     }
 }
 
-/// The data folders that the cluster has registered, each with an address of its node.
+/// Returns the data directories that are registered in the cluster, each as an address and a node token.
 async fn known_folders<E: Env>(context: &Context<E>) -> Vec<(String, NodeToken)> {
-    // The address book has only the members that a leader has named, and a stuck Prophet has no leader.
+    // Query the members directly. The address book has only members that a leader has reported, and a stuck Prophet has
+    // no leader.
     let config = &context.config.prophet;
     let own_url = config.prophet_node.then_some(&config.embed_etcd.advertise_client_urls);
     let urls = config.external_etcd.iter().chain(own_url);
@@ -69,7 +73,8 @@ async fn known_folders<E: Env>(context: &Context<E>) -> Vec<(String, NodeToken)>
     folders
 }
 
-/// Whether the cluster knows the host of `peer` with another data folder than the one that has answered.
+/// Returns whether the cluster has registered a different data directory for the host of `peer` than the one that
+/// responded.
 fn has_other_folder(peer: &Standing, folders: &[(String, NodeToken)]) -> bool {
     let is_at_peer = |address: &str| {
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
@@ -78,7 +83,7 @@ fn has_other_folder(peer: &Standing, folders: &[(String, NodeToken)]) -> bool {
     folders.iter().any(|(address, folder)| is_at_peer(address) && folder.0 != peer.node)
 }
 
-/// Records or withdraws a doubt, and logs a new one.
+/// Sets or clears the configuration warning for `topic` in the node's status, and logs a new warning.
 pub(in crate::node) fn doubt<E: Env>(context: &Context<E>, topic: &'static str, doubt: Option<&str>) {
     if context.status().doubt(topic, doubt)
         && let Some(doubt) = doubt
@@ -87,25 +92,27 @@ pub(in crate::node) fn doubt<E: Env>(context: &Context<E>, topic: &'static str, 
     }
 }
 
-/// The knowledge of the peers.
+/// What this node has learned from polling its peers.
 #[derive(Default)]
 struct Heard {
-    /// The last answer of each. A peer of another cluster stays one while it is silent.
+    /// The last response of each peer, by host. A peer of another cluster still counts as such while it is unreachable.
     last: BTreeMap<String, Standing>,
-    /// Whether a node was known to have a cluster before the last round.
+    /// Whether any node reported a cluster in the previous poll.
     was_founded: bool,
-    /// A peer that has lost its data folder before any peer took writes.
+    /// The host of a peer that lost its data directory before any peer accepted writes.
     lost: Option<String>,
 }
 
 impl Heard {
-    /// Takes the `answers` of one round, after which this node had the standing `own` and knew these `folders`.
+    /// Records the `answers` of one poll. `own` is this node's own status after the poll, and `folders` are the
+    /// registered data directories.
     fn add(&mut self, own: &Standing, mut answers: Vec<Standing>, folders: &[(String, NodeToken)]) {
-        // An outdated name may lead to any node.
+        // Ignore unexpected hosts, because a stale DNS name may resolve to any node.
         answers.retain(|peer| own.peers.contains(&peer.host) && peer.host != own.host);
         let all: Vec<_> = answers.iter().chain([own]).collect();
         let has_all = own.peers.iter().all(|host| all.iter().any(|peer| peer.host == *host && peer.peers == own.peers));
-        // The founder's answer may be older than the others of its round, so those of an earlier round count.
+        // The founder may have responded just before it founded the cluster, so it counts as lost only if an earlier
+        // poll already saw a cluster.
         let is_empty = answers.iter().any(|peer| peer.host == own.peers[0] && peer.cluster_id == 0)
             || own.host == own.peers[0] && own.cluster_id == 0;
         if all.iter().any(|peer| peer.takes_writes || peer.had_cluster) {
@@ -113,8 +120,8 @@ impl Heard {
         } else if has_all && is_empty && self.was_founded {
             self.lost = Some(own.peers[0].clone());
         } else if has_all && self.lost.is_none() {
-            // Any other peer without a cluster may just not have joined yet, and its first folder may have come and
-            // gone between two rounds.
+            // Compare the other peers with the registered data directories. A peer without a cluster may simply not
+            // have joined yet, and its first data directory may have come and gone between two polls.
             self.lost = all.iter().find(|peer| has_other_folder(peer, folders)).map(|peer| peer.host.clone());
         }
         self.was_founded = all.iter().any(|peer| peer.cluster_id != 0);
@@ -122,7 +129,7 @@ impl Heard {
     }
 
     fn other_clusters(&self, own: &Standing) -> Option<OtherClusters> {
-        // A node without a cluster is told by Prophet's client why it joins none.
+        // Report nothing on a node without a cluster, where the Prophet client already explains why it joins none.
         let is_other = |peer: &&Standing| own.cluster_id != 0 && ![0, own.cluster_id].contains(&peer.cluster_id);
         let hosts: Vec<_> = self.last.values().filter(is_other).map(|peer| peer.host.as_str()).collect();
         (!hosts.is_empty()).then(|| OtherClusters {

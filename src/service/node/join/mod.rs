@@ -1,4 +1,4 @@
-//! How a node finds its cluster or founds one, and keeps copies and other clusters apart from it.
+//! How a node finds or founds its cluster, and how it keeps copies and other clusters away from it.
 
 pub(super) mod copies;
 mod discovery;

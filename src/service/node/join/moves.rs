@@ -1,20 +1,22 @@
-//! Keeps a copy of a cluster away from its original. A folder that starts at new addresses may be a copy, and the
-//! addresses that it remembers then lead to the original's nodes. These cannot tell the copy from the node itself. So a
-//! node that has moved does not call them, and they never learn where it is.
+//! Keeps a copy of a cluster from contacting its original. A data directory that starts at new addresses may be a copy,
+//! in which case the addresses that it remembers lead to the original's nodes. Those nodes cannot tell the copy from
+//! the real node. So a node that has moved does not dial them, and they never learn its addresses.
 //!
-//! The node's configured peers (`peers`, `join` or `external-etcd`) say which cluster it is meant for:
-//! - if they name a member at an address that the folder knows, the node has moved alone, and calls all nodes;
-//! - if they name none, the cluster has moved as a whole or was copied, which looks the same. The node keeps an
-//!   allow-list: its configured peers, and the addresses at which nodes have been heard since the move;
-//! - the first member's file may name no peers at all. That node has moved alone if its [`Fingerprint`] proves that the
-//!   folder is no copy. A silent old address proves nothing, since the original may start at any time.
+//! The node's configured peers (`peers`, `join` or `external-etcd`) specify which cluster it is meant for:
+//! - if they include a member at an address that the data directory knows, only this node has moved, and it dials all
+//!   nodes;
+//! - if they include none, the whole cluster has moved or was copied, and the two cases look the same. The node keeps
+//!   an allow-list of its configured peers and the addresses at which nodes have been seen since the move;
+//! - the first member's configuration may list no peers at all. That node has moved alone if its [`Fingerprint`] proves
+//!   that the data directory is not a copy. An old address that does not respond proves nothing, because the original
+//!   may start at any time.
 //!
-//! The allow-list is a row of the folder, since Prophet goes on naming the old addresses of nodes that were not copied.
-//! For the same reason a new node inherits the restriction from the member that takes it in. The list ends when it has
-//! all addresses that the node knows.
+//! The allow-list is persisted, because Prophet keeps reporting the old addresses of nodes that were not copied. For
+//! the same reason, a new node inherits the restriction from the member that admits it. The list is dropped once it
+//! contains all addresses that the node knows.
 //!
-//! Invariant: a node with an allow-list neither calls another address nor sends a peer to one
-//! (test `no_node_of_a_drill_calls_one_that_was_not_copied`).
+//! Invariant: a node with an allow-list neither dials any other address nor refers a peer to one (test
+//! `no_node_of_a_drill_calls_one_that_was_not_copied`).
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -45,27 +47,29 @@ use crate::{
 const ROW: &[u8] = b"allow-list";
 const FINGERPRINT_ROW: &[u8] = b"fingerprint";
 
-/// The interval at which a node that has moved looks for its peers.
+/// The interval at which a node with an allow-list looks for its peers.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// The time for an answer at a member's client URL.
+/// The timeout for a request to a member's client URL.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(4);
-/// A complete allow-list is kept for this time, so that the new addresses reach the disks of Prophet's members.
+/// The time for which a complete allow-list is kept, so that Prophet's members can persist the new addresses.
 const KEEP_COMPLETE_FOR: Duration = Duration::from_secs(60);
-/// A node logs the peers that it does not call after this time, and again after each pause.
+/// The time after which a node logs the stores that its allow-list excludes. The warning repeats every
+/// [`WARNING_PAUSE`].
 const WARN_AFTER: Duration = Duration::from_secs(30);
 const WARNING_PAUSE: Duration = Duration::from_secs(600);
-/// Stands for the addresses of a member that has not been heard since the move.
+/// The placeholder for the addresses of a member that has not been seen since the move.
 const NO_ADDRESS: &str = "0.0.0.0:0";
 
-/// The allow-list on disk.
+/// The persisted form of the allow-list.
 #[derive(Serialize, Deserialize)]
 struct Row {
-    /// The node's own raft and client addresses, for which the list was made.
+    /// The node's own raft and client addresses at the time that the list was saved.
     own: [String; 2],
     allowed: BTreeSet<String>,
 }
 
-/// Tells whether the node runs on the very folder of its last run, see [`Disk::fingerprint`].
+/// Detects whether the node runs on the same data directory as in its last run, rather than on a copy. See
+/// [`Disk::fingerprint`].
 pub(in crate::node) struct Fingerprint {
     saved: Option<u64>,
     present: Option<u64>,
@@ -81,7 +85,7 @@ impl Fingerprint {
         self.present.is_some() && self.present == self.saved
     }
 
-    /// Saves the present one.
+    /// Persists the current fingerprint if it differs from the saved one.
     pub async fn save<E: Env>(&mut self, context: &Context<E>) -> Result<(), EngineError> {
         let Some(present) = self.present else { return Ok(()) };
         if !self.is_unchanged() {
@@ -92,13 +96,14 @@ impl Fingerprint {
     }
 }
 
-/// A start at new addresses, before it is known whether the node has moved alone.
+/// A start at new addresses, for which it is not yet known whether only this node has moved.
 pub(in crate::node) struct Move {
-    /// The allow-list at the old addresses.
+    /// The allow-list that the node had at its old addresses, if any.
     before: Option<BTreeSet<String>>,
 }
 
-/// Restricts the network if the node has moved, now or earlier. No task may have called a node yet.
+/// Sets up the allow-list if the node has moved, at this start or an earlier one. Returns a [`Move`] to decide if the
+/// move is new. Must run before any task dials another node.
 pub(in crate::node) async fn begin<E: Env>(
     context: &Context<E>,
     folder: &SharedFolder,
@@ -107,7 +112,8 @@ pub(in crate::node) async fn begin<E: Env>(
     let row: Option<Row> = context.engine.view().get(Table::Meta, ROW)?.map(|row| decode(&row)).transpose()?;
     let (old, before) = row.map(|row| (row.own, row.allowed)).unzip();
     let old = old.or_else(|| saved_addresses(&context.address_book(), context.identity.get()));
-    // A copy that shared an address with its original could not run beside it.
+    // Count it as a move only if both addresses changed. A copy that shared an address with its original could not run
+    // alongside it.
     let has_moved = match old {
         Some(old) => old.iter().zip(own_addresses(&context.config)).all(|(old, new)| *old != new),
         None => has_member_moved(context, folder).await?,
@@ -120,7 +126,8 @@ pub(in crate::node) async fn begin<E: Env>(
     Ok(Some(Move { before }))
 }
 
-/// A member of Prophet has the other members' addresses on disk before its store has registered.
+/// Returns whether this node's addresses as a Prophet member have changed. This check is needed because a member
+/// persists the other members' addresses before its store has registered.
 async fn has_member_moved<E: Env>(context: &Context<E>, folder: &SharedFolder) -> Result<bool, EngineError> {
     let (config, node) = (&context.config, context.identity.get().node);
     Ok(known_members(context, folder).await?.iter().any(|member| {
@@ -130,7 +137,8 @@ async fn has_member_moved<E: Env>(context: &Context<E>, folder: &SharedFolder) -
     }))
 }
 
-/// Sets the allow-list. The addresses in the node's configuration are always part of it.
+/// Sets the allow-list, or lifts the restriction for `None`. The addresses in the node's configuration are always
+/// allowed.
 fn allow<E: Env>(context: &Context<E>, list: Option<BTreeSet<String>>) {
     let (config, allowed) = (&context.config, context.network.allowed());
     allowed.set(list);
@@ -144,7 +152,8 @@ fn own_addresses(config: &Config) -> [String; 2] {
     [config.addr_advertise_raft.clone(), config.addr_advertise_client.clone()]
 }
 
-/// Peer addresses on a member, and client URLs on a store.
+/// Returns the configured addresses of Prophet's members: their peer addresses on a member, and those of their client
+/// URLs on any other node.
 fn configured_peers(config: &Config) -> Vec<String> {
     if config.prophet.prophet_node { config.join_addresses() } else { config.external_addresses() }
 }
@@ -158,7 +167,7 @@ fn is_member_allowed(allowed: &AllowList, member: &MemberInfo) -> bool {
 }
 
 impl Move {
-    /// Decides which nodes this one calls. Its store and its member of Prophet must not start before that.
+    /// Decides which nodes this one may dial. Neither the store nor the Prophet member may start before this returns.
     pub async fn decide<E: Env>(self, context: &Context<E>, folder: &SharedFolder) -> Result<(), NodeError> {
         let (config, node) = (&context.config, context.identity.get().node);
         let (own, others): (Vec<_>, Vec<_>) =
@@ -192,7 +201,8 @@ impl Move {
     }
 }
 
-/// Prophet's members at the addresses that the folder has for them. The address book lags behind by some seconds.
+/// Returns Prophet's members with the addresses that the data directory records. Prefers the local replica of Prophet,
+/// because the address book lags behind by a few seconds.
 async fn known_members<E: Env>(context: &Context<E>, folder: &SharedFolder) -> Result<Vec<MemberInfo>, EngineError> {
     let folder = folder.lock().await;
     if let (Membership::Member(_), Some(engine)) = (folder.record.membership, &folder.prophet) {
@@ -206,12 +216,12 @@ async fn known_members<E: Env>(context: &Context<E>, folder: &SharedFolder) -> R
     Ok(folder.address_book.members.clone())
 }
 
-/// The folder of the node of this cluster that runs at the member's old client URL.
-/// The question goes over HTTP, because a hello would make that node remember this incarnation.
+/// Returns the token of the node of this cluster that runs at the member's old client URL, if any. The query uses HTTP,
+/// because a hello would make that node remember this incarnation.
 async fn node_at<E: Env>(context: &Context<E>, member: &MemberInfo) -> Option<NodeToken> {
     let standing = fetch_standing(&context.env, &member.client_url, ANSWER_TIMEOUT).await.ok()?;
     let own = context.identity.get();
-    // The old address may be another name of this very process.
+    // The old address may be an alias of this very process.
     let is_this_process = (standing.node, standing.incarnation) == (own.node.0, own.incarnation.0);
     (standing.cluster_id == own.cluster.0 && !is_this_process).then_some(NodeToken(standing.node))
 }
@@ -225,16 +235,17 @@ fn original_runs(config: &Config, original: &MemberInfo) -> NodeError {
     ))
 }
 
-/// Allows the addresses at which, by this message, a node has run since the move. Only nodes on this side of the move
-/// know where to send one.
+/// Adds to the allow-list the addresses at which, according to this message, a node has run since the move. The message
+/// can be trusted, because only nodes on this side of the move know where to send it.
 pub(in crate::node) fn hear(allowed: &AllowList, sender: &Identity, via: &Via, body: &Body) {
     match body {
         Body::Member { from: Some(from), .. } | Body::MemberCalls { from, .. } if allowed.is_set() => {
             allowed.add(member_addresses(from));
         }
-        // A member without data sends no addresses, and the leader must call it first.
+        // Allow a joining member now: without data it sends no addresses, and the leader must dial it first.
         Body::Request { request: Request::Join(join), .. } => allowed.add(member_addresses(&join.member)),
-        // Until Prophet has answered its heartbeat, a store sends the addresses of its last incarnation.
+        // Check the incarnation, because a store sends the addresses of its previous one until Prophet has responded to
+        // its heartbeat.
         Body::Addresses(store) if store.incarnation == sender.incarnation => allowed.add(store_addresses(store)),
         Body::Response { response, .. } if matches!(via, Via::Dialled { .. }) => {
             let stores = match response {
@@ -247,18 +258,20 @@ pub(in crate::node) fn hear(allowed: &AllowList, sender: &Identity, via: &Via, b
                 }
                 _ => return,
             };
-            // No disk keeps the time of a heartbeat, so it cannot be from before the move.
+            // Heartbeat times are never persisted, so a store that has one has been seen since the move.
             allowed.add(stores.iter().filter(|store| store.heard_ms_ago.is_some()).flat_map(store_addresses));
         }
         _ => {}
     }
 }
 
-/// Prophet's members for this node's client URL. A new node has no allow-list yet, and calls all that it finds there.
+/// Removes disallowed addresses from the member list that this node serves at its client URL. A new node has no
+/// allow-list yet, and dials every address that it finds there.
 pub(in crate::node) fn without_old_addresses<E: Env>(context: &Context<E>, mut discovery: Discovery) -> Discovery {
     let (config, allowed) = (&context.config, context.network.allowed());
     for member in discovery.members.iter_mut().filter(|member| !is_member_allowed(allowed, member)) {
-        // Without a majority the metadata never get this member's new addresses, and a recovery must reach it.
+        // Substitute this member's own new addresses. Without a quorum they never reach the metadata, but a recovery
+        // must be able to contact the member.
         [member.peer_address, member.client_url, member.rpc_address] = if member.node == context.identity.get().node {
             let url = config.prophet.embed_etcd.advertise_client_urls.clone();
             [config.peer_address(), url, config.prophet.rpc_advertise_addr.clone()]
@@ -269,15 +282,15 @@ pub(in crate::node) fn without_old_addresses<E: Env>(context: &Context<E>, mut d
     discovery
 }
 
-/// Makes a node that joins or registers keep an allow-list too, if this one has one. Must precede the answer, which
-/// lets that node learn addresses.
+/// Tells a joining or registering node to keep an allow-list too, if this node has one. Must be called before sending
+/// the response, from which that node learns addresses.
 pub(in crate::node) fn pass_on<E: Env>(context: &Context<E>, via: &Via) {
     if context.network.allowed().is_set() {
         context.network.reply(via, Body::AskAddresses);
     }
 }
 
-/// The other end of [`pass_on`].
+/// Starts an allow-list on this node when a member has asked for one with [`pass_on`].
 pub(in crate::node) fn inherit<E: Env>(context: &Arc<Context<E>>, via: &Via, discovered: watch::Receiver<Discovery>) {
     let Via::Dialled { address, .. } = via else { return };
     if !context.network.allowed().is_set() {
@@ -286,14 +299,15 @@ pub(in crate::node) fn inherit<E: Env>(context: &Arc<Context<E>>, via: &Via, dis
     }
 }
 
-/// Makes the allow-list durable, if there is one.
+/// Persists the allow-list, if there is one.
 pub(in crate::node) async fn save<E: Env>(context: &Context<E>) -> Result<(), EngineError> {
     let _turn = context.saved.turn.lock().await;
     let Some(allowed) = context.network.allowed().get() else { return Ok(()) };
     put(&context.env, &context.engine, ROW, encode(&Row { own: own_addresses(&context.config), allowed })).await
 }
 
-/// Extends the allow-list and saves it, until it ends. `discovered` has the members in this node's replica of Prophet.
+/// Extends and persists the allow-list until it is complete, and then drops it. `discovered` has the members according
+/// to this node's replica of Prophet.
 pub(in crate::node) async fn keep<E: Env>(
     context: Arc<Context<E>>,
     discovered: watch::Receiver<Discovery>,
@@ -312,7 +326,7 @@ pub(in crate::node) async fn keep<E: Env>(
             ask_for_members(&context, &address_book).await;
             complete_since = env.now();
         }
-        // Stores that are gone count too: a node that has lost its routes asks them.
+        // Removed stores count too, because a node that has lost its routes queries them.
         let is_missing = |store: &&StoreInfo| !store_addresses(store).iter().all(|address| allowed.allows(address));
         let missing: Vec<_> = address_book.stores.values().filter(is_missing).collect();
         if address_book.stores.is_empty() || !missing.is_empty() {
@@ -337,7 +351,8 @@ pub(in crate::node) async fn keep<E: Env>(
     Ok(())
 }
 
-/// Allows the members that the allowed client URLs name. Two followers would not hear of each other otherwise.
+/// Fetches the member lists from the allowed client URLs, and allows the members in them. Otherwise two followers would
+/// never learn each other's addresses.
 async fn ask_for_members<E: Env>(context: &Context<E>, address_book: &AddressBook) {
     let allowed = context.network.allowed();
     let known = address_book.members.iter().map(|member| &member.client_url);
@@ -353,8 +368,9 @@ async fn ask_for_members<E: Env>(context: &Context<E>, address_book: &AddressBoo
     join_all(answers).await;
 }
 
+/// Deletes the allow-list, and lifts the restriction on dialling.
 async fn end<E: Env>(context: &Context<E>) -> Result<(), EngineError> {
-    // Without the row, a start goes by the address book on disk.
+    // Persist the address book first, because a start without an allow-list relies on it.
     context.save_address_book().await?;
     let _turn = context.saved.turn.lock().await;
     let mut batch = Batch::new(context.engine.view());

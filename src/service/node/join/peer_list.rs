@@ -1,8 +1,9 @@
-//! The key `peers`: asks the listed members whether they have a cluster, and decides who founds one.
+//! Bootstrapping with the `peers` key: asks the listed members whether they have a cluster, and decides who founds one.
 //!
-//! Invariant: at most one of the nodes with a list founds a cluster. It is the first host of that list, and it does so
-//! only after each other host has answered that it has the same list and no cluster. Silence never counts: a silent
-//! peer may hold all the data (test `only_the_first_peer_founds_and_only_after_all_have_answered`, check R).
+//! Invariant: at most one of the nodes that share a list founds a cluster. It is the first host in the list, and only
+//! after every other host has responded that it has the same list and no cluster. A missing response never counts,
+//! because an unreachable peer may hold all the data (test
+//! `only_the_first_peer_founds_and_only_after_all_have_answered`, check R).
 
 use std::time::Duration;
 
@@ -16,29 +17,31 @@ use crate::{
     router::{Standing, fetch_standing},
 };
 
-/// The time for a peer's answer, at first and at most. It includes a look-up and a handshake with a distant node.
+/// The initial and the maximum timeout for a peer's response. It covers a DNS lookup and a handshake with a distant
+/// node.
 pub(super) const ANSWER_TIMEOUT_MIN: Duration = Duration::from_secs(4);
 const ANSWER_TIMEOUT_MAX: Duration = Duration::from_secs(32);
 
-/// The answer of a peer, or an error with the cause of silence.
+/// A peer's response, or the reason why it did not respond.
 pub(super) type Answer = Result<Standing, String>;
 
-/// The next step of a member with an empty folder.
+/// The next step for a Prophet node with an empty data directory.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Join,
     Found,
-    /// With the reason.
+    /// The node must wait, for the given reason.
     Wait(String),
 }
 
-/// Whether `peers` names another host than this node's. A list without one cannot show where a cluster is, so it counts
-/// as no list.
+/// Returns whether `peers` lists any host other than this node's. A list without one cannot reveal an existing cluster,
+/// so it is treated as no list.
 pub(in crate::node) fn has_other_peers(config: &Config) -> bool {
     config.peers.iter().any(|peer| Some(peer) != config.host.as_ref())
 }
 
-/// This node's own answer. `had_cluster` says whether it has set damaged files aside.
+/// Returns the bootstrap status that this node reports to its peers. `had_cluster` says whether it has quarantined
+/// files.
 pub(in crate::node) fn standing<E: Env>(context: &Context<E>, had_cluster: bool) -> Standing {
     let Config { host, peers, .. } = &context.config;
     let identity = context.identity.get();
@@ -54,7 +57,8 @@ pub(in crate::node) fn standing<E: Env>(context: &Context<E>, had_cluster: bool)
     }
 }
 
-/// The end of a sentence about a node that finds no member, and is none by its list. Each node may think so.
+/// Returns a hint to append to the message of a node that finds no Prophet member, if the node's host is not in
+/// `peers`. With misspelled hosts, every node could take itself for a plain store.
 pub(in crate::node) fn why_no_member(config: &Config) -> Option<String> {
     let host = config.host.as_ref().filter(|_| !config.peers.is_empty() && !config.prophet.prophet_node)?;
     Some(format!(
@@ -63,7 +67,8 @@ pub(in crate::node) fn why_no_member(config: &Config) -> Option<String> {
     ))
 }
 
-/// Rounds of questions to the peers. Their timeout grows, so that a slow peer does not count as silent for ever.
+/// Polls the peers for their bootstrap status. The timeout grows between polls, so that a slow peer does not count as
+/// unreachable forever.
 pub(super) struct Rounds {
     timeout: Duration,
 }
@@ -73,7 +78,7 @@ impl Rounds {
         Rounds { timeout: ANSWER_TIMEOUT_MIN }
     }
 
-    /// Asks all other peers at once.
+    /// Queries all other peers concurrently.
     pub async fn ask<E: Env>(&mut self, context: &Context<E>) -> Vec<Answer> {
         let (began, timeout) = (context.env.now(), self.timeout);
         let answers = context.config.prophet.external_etcd.iter().map(async |url| {
@@ -87,7 +92,7 @@ impl Rounds {
 
     fn adapt(&mut self, took: Duration, answers: &[Answer]) {
         if answers.iter().flatten().any(has_cluster) {
-            // One such answer is enough, and a dead peer must not delay the join.
+            // Reset the timeout. One peer with a cluster is enough to join, and a dead peer must not delay that.
             self.timeout = ANSWER_TIMEOUT_MIN;
         } else if took >= self.timeout {
             self.timeout = ANSWER_TIMEOUT_MAX.min(self.timeout * 2);
@@ -99,7 +104,7 @@ fn has_cluster(peer: &Standing) -> bool {
     peer.cluster_id != 0
 }
 
-/// Decides for the member `host` of `peers` by the `answers` of the others.
+/// Decides whether the member `host` of `peers` joins a cluster, founds one or waits, given the other peers' `answers`.
 pub(super) fn judge(host: &str, peers: &[String], answers: &[Answer]) -> Verdict {
     if answers.iter().flatten().any(has_cluster) {
         return Verdict::Join;
@@ -118,7 +123,7 @@ pub(super) fn judge(host: &str, peers: &[String], answers: &[Answer]) -> Verdict
     if let Some(peer) = standings.iter().find(|peer| peer.had_cluster) {
         return wait(format!("{} has set the damaged files of one aside, see docs/disasters.md", peer.host));
     }
-    // An outdated name may lead to another peer, or back to this node.
+    // Check that every host has responded itself, because a stale DNS name may resolve to another peer or to this node.
     let is_unheard = |peer: &&String| *peer != host && standings.iter().all(|standing| standing.host != **peer);
     if let Some(peer) = peers.iter().find(is_unheard) {
         return wait(format!("another node answers at the address of {peer}"));

@@ -1,8 +1,8 @@
-//! Compares the nodes that answer at dialled addresses with the address book. A name that lags behind a restart may
-//! lead to another node of the same cluster. That connection works, so the name would never be resolved again.
+//! Checks the nodes at dialled addresses against the address book. After a restart, a stale DNS name may resolve to
+//! another node of the same cluster. That connection works, so the name would otherwise never be resolved again.
 //!
-//! Such a connection is closed after a moment, and not refused: the address book may be the one that is wrong, and
-//! members of Prophet find each other through any node that answers at an old address.
+//! Such a connection is closed after a short delay rather than rejected. The address book may be the one that is wrong,
+//! and Prophet's members find each other through any node that responds at an old address.
 
 use std::{
     collections::BTreeMap,
@@ -18,12 +18,12 @@ use crate::{
     types::{Instant, NodeToken},
 };
 
-/// The interval at which connections are judged. A connection to the wrong node stays open for at least this time.
+/// The interval at which connections are checked. A connection to the wrong node stays open for at least this long.
 const JUDGE_EVERY: Duration = Duration::from_secs(1);
-/// A connection to an address that the address book lacks stays open for this time. It is enough for a join.
+/// The time for which a connection stays open if its address is not in the address book. It is long enough for a join.
 const UNKNOWN_FOR: Duration = Duration::from_secs(5);
 
-/// The open connections that this node has dialled. Cheap to clone.
+/// The open outgoing connections of this node, each with the node that responded. Cheap to clone.
 #[derive(Clone, Default)]
 pub(in crate::node) struct Peers(Arc<Mutex<BTreeMap<(Channel, String), Peer>>>);
 
@@ -42,13 +42,13 @@ impl Peers {
         self.lock().remove(&(channel, address.to_owned()));
     }
 
-    /// Whether the connection to `address` leads to another node than the address book names.
+    /// Returns whether the connection to `address` reaches a different node than the address book lists there.
     pub fn is_wrong(&self, address_book: &AddressBook, channel: Channel, address: &str) -> bool {
         let peer = self.lock().get(&(channel, address.to_owned())).copied();
         peer.is_some_and(|peer| matches!(judge(address_book, channel, address, peer.node), PeerVerdict::Wrong { .. }))
     }
 
-    /// Gives the network a verdict on each connection, again and again.
+    /// Periodically checks each connection against the address book, and reports the verdict to the network.
     pub async fn watch<E: Env>(self, env: E, network: impl Network, address_book: Arc<Mutex<AddressBook>>) {
         loop {
             planted!(KeepWrongPeer, return);

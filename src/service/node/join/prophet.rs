@@ -1,4 +1,4 @@
-//! Prophet on this node, from its membership ([`super::founding`]) to its removal.
+//! Runs Prophet on this node, from becoming a member ([`super::founding`]) until it is removed.
 
 use std::sync::Arc;
 
@@ -64,21 +64,22 @@ impl Driven for Prophet {
     }
 }
 
-/// The task of a Prophet node.
+/// The task that runs this node's member of Prophet.
 pub(in crate::node) struct ProphetTask<E: Env> {
     pub context: Arc<Context<E>>,
     pub prophet: ProphetMailbox<E>,
     pub folder: SharedFolder,
-    /// Raised when the data folder is known to be no old copy.
+    /// Raised once the startup checks have found no sign that the data directory is a stale copy.
     pub may_start: Signal,
-    /// The first hello of a running cluster, while this node had none.
+    /// The last node of a running cluster that connected while this node had no cluster.
     pub contact: watch::Receiver<Option<Identity>>,
     pub discovery: watch::Sender<Discovery>,
     pub watch: Watch,
 }
 
 impl<E: Env> ProphetTask<E> {
-    /// Makes this node a member if it is none, then drives Prophet until the inbox closes or the member is removed.
+    /// Joins or founds a cluster if this node is not a member yet, then drives Prophet until the inbox closes or the
+    /// member is removed.
     pub async fn run(self, mut inbox: Inbox<Input>) -> Result<(), NodeError> {
         self.may_start.raised().await;
         let (membership, engine) = {
@@ -115,7 +116,8 @@ impl<E: Env> ProphetTask<E> {
             let Some(ended) = prophet.ended() else { return Ok(()) };
             self.context.metrics.cluster(None);
             self.publish_others(&prophet);
-            // Nothing is saved before it has joined: after a crash the old replica hears again that it was replaced.
+            // Persist nothing until the node has rejoined. After a crash, the old replica is told again that it was
+            // replaced.
             let is_member = ended == Ended::Replaced && self.join_again(&engine, &mut inbox).await?;
             if !is_member {
                 self.refuse_queued(inbox);
@@ -124,8 +126,8 @@ impl<E: Env> ProphetTask<E> {
         }
     }
 
-    /// Refuses the requests that a removed member has not read. Their callers would otherwise wait
-    /// for a timeout, and their tickets would stay for good.
+    /// Rejects the requests left in a removed member's inbox. Otherwise their callers would wait for a timeout, and
+    /// their tickets would leak.
     fn refuse_queued(&self, mut inbox: Inbox<Input>) {
         inbox.close();
         while let Ok((input, _)) = inbox.try_recv() {
@@ -142,7 +144,7 @@ impl<E: Env> ProphetTask<E> {
         Ok(prophet)
     }
 
-    /// Records that the member takes part no more, so that the next start does not bring it back.
+    /// Records that the member no longer participates, so that the next start does not bring it back.
     async fn leave(&self, id: ReplicaId, ended: Ended) -> Result<(), NodeError> {
         let mut folder = self.folder.lock().await;
         match ended {
@@ -162,7 +164,8 @@ impl<E: Env> ProphetTask<E> {
         }
     }
 
-    /// Publishes the other members as a removed member knew them last. This node's own store may know no other.
+    /// Publishes the other members as a removed member last knew them. This node's own store may have no other way to
+    /// find Prophet.
     fn publish_others(&self, prophet: &Prophet) {
         let ProphetStatus { cluster, mut members, .. } = prophet.status();
         members.retain(|member| member.id != prophet.replica());
@@ -170,7 +173,8 @@ impl<E: Env> ProphetTask<E> {
     }
 }
 
-/// A data folder never changes its cluster.
+/// Fails unless Prophet's cluster `theirs` matches the data directory's, if it has one. A data directory never changes
+/// its cluster.
 pub(in crate::node) fn check_cluster(ours: ClusterId, theirs: ClusterId) -> Result<(), NodeError> {
     if ours.is_none() || ours == theirs {
         return Ok(());

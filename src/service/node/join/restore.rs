@@ -1,4 +1,4 @@
-//! The start of a node with `restored = NAME`: it asks the other nodes until the [restore](crate::restore) is decided.
+//! Startup with `restored = NAME`: the node polls the other nodes until the [restore](crate::restore) is decided.
 
 use std::time::Duration;
 
@@ -27,13 +27,16 @@ use crate::{
     wire::{Knowledge, Request, Response, RestoreAnswer, RestorePlan, RestoreReport, StoreInfo, encode},
 };
 
-/// The pause between two rounds of questions.
+/// The delay between two polls of the other nodes.
 const PAUSE: Duration = Duration::from_millis(300);
-/// The time for an answer, which has the descriptors of all replicas of a store.
+/// The timeout for a restore response, which contains the descriptors of all replicas of a store.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Makes the node wait if its configuration names a new restore. No message of another node may have been judged yet.
-/// `store` is the node's own. Gives what its client URL shows meanwhile, so that stores at new addresses find it.
+/// Puts the node into the restore wait if its configuration specifies a new restore. Must run before any message from
+/// another node reaches fencing. `store` describes the node's own store.
+///
+/// Returns the member list to serve at the client URL during the wait, so that stores at new addresses can find this
+/// node.
 pub(in crate::node) fn begin<E: Env>(
     context: &Context<E>,
     folder: &Folder,
@@ -49,7 +52,7 @@ pub(in crate::node) fn begin<E: Env>(
             );
         }
         if let Some(plan) = &folder.restores.plan {
-            // The store deals with rows that cannot be read.
+            // Ignore unreadable rows here, because the store handles them when it opens.
             let replicas = stored_replicas(&engine.view()).unwrap_or_default();
             let mut peers = replicas.iter().flat_map(|replica| &replica.shard.peers);
             context.status().restore().was_over_at_start = peers.all(|peer| peer.replica.0 >= plan.first_id());
@@ -81,7 +84,7 @@ pub(in crate::node) fn begin<E: Env>(
     Ok(Discovery { cluster: folder.record.cluster, leader: ReplicaId::NONE, members })
 }
 
-/// Resolves when the node waits no longer. Its store and its member of Prophet must not start before.
+/// Resolves when no restore is pending. Neither the store nor the Prophet member may start before then.
 pub(in crate::node) async fn wait<E: Env>(context: &Context<E>) -> Result<(), NodeError> {
     let mut logged = String::new();
     while let Some(answers) = ask_all(context).await {
@@ -109,7 +112,7 @@ pub(in crate::node) async fn wait<E: Env>(context: &Context<E>) -> Result<(), No
     Ok(())
 }
 
-/// The answers of one round. `None` if the node does not wait.
+/// Polls the other nodes once, and returns their responses. Returns `None` if no restore is pending.
 async fn ask_all<E: Env>(context: &Context<E>) -> Option<Vec<RestoreAnswer>> {
     let (question, stores, is_complete) = {
         let restore = context.status().restore();
@@ -132,7 +135,8 @@ async fn ask_all<E: Env>(context: &Context<E>) -> Option<Vec<RestoreAnswer>> {
     Some(join_all(calls).await.into_iter().flatten().collect())
 }
 
-/// The peer addresses of the members that the configuration names. Nodes at new addresses meet there.
+/// Returns the peer addresses of the members in the configuration, through which nodes at new addresses find each
+/// other.
 async fn configured_members<E: Env>(context: &Context<E>) -> Vec<String> {
     let Context { env, config, network, .. } = context;
     if config.prophet.prophet_node {
@@ -143,7 +147,7 @@ async fn configured_members<E: Env>(context: &Context<E>) -> Vec<String> {
     found.into_iter().flatten().flat_map(|found| found.members).map(|member| member.peer_address).collect()
 }
 
-/// Saves the plan, and ends the wait.
+/// Persists the restore plan, and ends the wait.
 async fn take_part<E: Env>(context: &Context<E>, plan: RestorePlan) -> Result<(), EngineError> {
     probe!(Recovery, "a node takes part in a restore from snapshots");
     let stores = &plan.knowledge.stores;
@@ -161,7 +165,8 @@ async fn take_part<E: Env>(context: &Context<E>, plan: RestorePlan) -> Result<()
     let mut record = context.status().restore().record.clone();
     record.used.push(plan.name.clone());
     record.plan = Some(plan.clone());
-    // One batch has both. Without the plan, a folder that has lost its memory would let its old replicas vote.
+    // Write the plan and the cleared fencing state in one batch. A data directory that lost its fencing state without
+    // getting the plan would let its old replicas vote.
     let forget = || {
         context.admission().forget();
         *context.address_book() = book.clone();
