@@ -1,5 +1,5 @@
-//! The node's memory of the cluster: addresses, Prophet's members, the last routes, settings. It is on disk, so
-//! that a restarted node can serve without Prophet.
+//! What a node remembers about the cluster: addresses, Prophet's members, routes and settings. The address book is
+//! persisted, so that a restarted node can serve without Prophet.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,35 +14,36 @@ use crate::{
     wire::{MemberInfo, StoreInfo, StoreOrders},
 };
 
-/// Addresses and last routes.
+/// A node's persisted copy of the cluster's addresses, routes and settings.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct AddressBook {
     /// Stores by id.
     pub stores: BTreeMap<StoreId, StoreInfo>,
     /// Prophet's members.
     pub members: Vec<MemberInfo>,
-    /// Last routes.
+    /// The last known shard routes, which seed the route cache after a restart.
     pub routes: Vec<ShardRoute>,
-    /// The settings of the cluster, as Prophet sent them last.
+    /// The cluster settings that Prophet last sent.
     pub settings: Option<ClusterSettings>,
-    /// The version of the cluster, as Prophet sent it last.
+    /// The cluster version that Prophet last sent.
     pub version: ClusterVersion,
-    /// The last version of other nodes' data folders, and the refusal of this one.
+    /// Fencing state: the last seen versions of other nodes' data directories, and the reason if this node's own was
+    /// rejected.
     pub versions: SavedVersions,
-    /// The stores that neither Prophet nor a replica of this node has named. They may be of a copy of the cluster, so
-    /// they are not saved, and cannot make this node exit.
+    /// Stores that only a peer has reported, but neither Prophet nor a local replica. They may belong to a copy of the
+    /// cluster, so they are not persisted and cannot make this node exit.
     #[serde(skip)]
     pub unconfirmed: BTreeSet<StoreId>,
 }
 
 impl AddressBook {
-    /// Takes over what Prophet answered to a heartbeat.
+    /// Updates stores, members and settings from Prophet's response to a store heartbeat.
     pub fn follow(&mut self, StoreOrders { stores, members, settings, .. }: &StoreOrders) {
         self.learn(stores.clone(), members.clone());
         self.settings = Some(ClusterSettings::clone(settings));
     }
 
-    /// Takes over stores and members from Prophet.
+    /// Updates stores and members from Prophet, and marks those stores as confirmed. An empty member list is ignored.
     pub fn learn(&mut self, stores: Vec<StoreInfo>, members: Vec<MemberInfo>) {
         for store in stores {
             if self.unconfirmed.remove(&store.id) && self.has_other_folder(&store) {
@@ -55,7 +56,8 @@ impl AddressBook {
         }
     }
 
-    /// Takes over stores from a node that does not speak for Prophet.
+    /// Updates stores from a peer, which is less trusted than Prophet: a store that is new to this node stays
+    /// unconfirmed.
     pub fn learn_from_peer(&mut self, stores: Vec<StoreInfo>) {
         for store in stores {
             if self.has_other_folder(&store) {
@@ -76,11 +78,11 @@ impl AddressBook {
 
     fn update(&mut self, store: StoreInfo) {
         let known = self.stores.get(&store.id);
-        // Another node may not have heard yet that the store was given up.
+        // Never revive a removed or lost store. The reporting node may not have learned of its removal yet.
         if known.is_some_and(|known| known.state.is_gone() && !store.state.is_gone()) {
             return;
         }
-        // The report of the later incarnation counts, since addresses may have changed.
+        // Prefer the later incarnation, because a restart may have changed the store's addresses.
         if known.is_none_or(|known| known.incarnation <= store.incarnation) {
             if known.is_none_or(|known| (&known.name, &known.raft_address) != (&store.name, &store.raft_address)) {
                 log::info!(store = store.full_name(), address = store.raft_address, "a store is known");
@@ -89,7 +91,8 @@ impl AddressBook {
         }
     }
 
-    /// The nodes that have `address` for `channel`. There are several if a node lost its data folder.
+    /// Returns the nodes that use `address` for `channel`. There can be several if a node lost its data directory and
+    /// rejoined.
     pub fn nodes_at(&self, channel: Channel, address: &str) -> impl Iterator<Item = NodeToken> {
         let stores = self.stores.values().filter(move |store| match channel {
             Channel::Raft | Channel::Bulk => store.raft_address == address,
@@ -104,23 +107,24 @@ impl AddressBook {
         stores.map(|store| store.node).chain(members.map(|member| member.node))
     }
 
-    /// Whether the store of this data folder was removed or given up.
+    /// Returns whether the store of the data directory `node` is removed or lost.
     pub(crate) fn is_gone(&self, node: NodeToken) -> bool {
         self.stores.values().any(|store| store.node == node && store.state.is_gone())
     }
 
-    /// The first id after the cluster's last restore from snapshots, which is higher with each restore; `None` if there
-    /// was none.
+    /// Returns the first id allocated after the cluster's last restore from volume snapshots, or `None` if there was
+    /// none. The value increases with each restore.
     pub fn restored(&self) -> Option<u64> {
         self.stores.values().filter_map(|store| store.restored).max()
     }
 
-    /// A store for logs: with its node's name, if that is known.
+    /// Formats `store` for log messages, with its node's name if that is known.
     pub fn name_of(&self, store: StoreId) -> String {
         self.stores.get(&store).map_or_else(|| store.to_string(), StoreInfo::full_name)
     }
 
-    /// The part that is worth a write: addresses, not the numbers of heartbeats.
+    /// Returns the part of the address book that is worth persisting, without unconfirmed stores and heartbeat
+    /// statistics.
     pub fn essence(&self) -> AddressBook {
         let mut address_book = self.clone();
         for store in std::mem::take(&mut address_book.unconfirmed) {

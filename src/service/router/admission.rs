@@ -1,6 +1,7 @@
-//! Admits costly requests: pages of rows, and long writes. A store does all its work in turns, so a few of them at once
-//! use it fully, and more would only make its other clients and raft wait. The rest wait here, where they cost nothing
-//! and can still be refused for certain. Callers take turns by bytes, however many connections each has.
+//! Admission control for costly requests: scan pages and large writes. A store does all its work in one loop, so a few
+//! such requests saturate it, and more would only delay raft and other clients. The excess waits here, where it costs
+//! nothing and can still be rejected with a definite outcome. Callers get equal shares of bytes, regardless of how many
+//! connections each has.
 
 use std::{
     collections::BTreeMap,
@@ -23,47 +24,49 @@ use crate::{
     wire::{Op, RangeOp, TxnOp},
 };
 
-/// Bytes of costly reads, and as many of writes, that a node has under way to one near store.
+/// Maximum bytes of costly requests that a node has in flight to one nearby store. Reads and writes each have this
+/// budget.
 const ADMITTED_BYTES: Threshold<u64> = threshold!("admitted-bytes", 2 << 20);
-/// A request is costly with more than this part of them.
+/// A request is costly if it exceeds [`ADMITTED_BYTES`] divided by this.
 const COSTLY_PART: u64 = 64;
-/// A distant store gets as many more for each such time of its round trip.
+/// A distant store's budget grows by [`ADMITTED_BYTES`] for each multiple of this in its round-trip time.
 const ROUND_TRIP_STEP: Duration = Duration::from_millis(5);
-/// Bytes that count for each row that a page may have.
+/// Estimated bytes per row, used to derive the cost of a page from its row limit.
 const ROW_BYTES: u64 = 256;
-/// A request waits for at most this time, and for half of its own.
+/// Maximum time that a request waits for admission. It also waits no longer than half of its remaining time.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// The sender of requests, for taking turns. The default is the node itself.
+/// Identifies the sender of a request for fair queueing. The default value stands for the node itself.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Origin(pub u64);
 
 impl Origin {
-    /// Its requests do not wait. Their sender bounds them itself.
+    /// The origin of requests that bypass the admission queue. The sender must limit such requests itself.
     pub const URGENT: Origin = Origin(u64::MAX);
 }
 
-/// A store, and whether the requests are reads.
+/// The key of an admission queue: the target store, and whether the queue is for reads.
 type Lane = (StoreId, bool);
 
-/// The requests of one lane, with start-time fair queueing.
+/// The admission queue for one store's reads or writes, with start-time fair queueing.
 #[derive(Default)]
 struct Queue {
     under_way: u64,
     budget: u64,
-    /// The start of the last request that was admitted, and the end of the last one of each origin. All are in bytes.
+    /// Virtual time in bytes: the start tag of the most recently admitted request.
     clock: u64,
+    /// The finish tag of each origin's last request, in bytes of virtual time.
     ends: BTreeMap<Origin, u64>,
     arrivals: u64,
-    /// By start and arrival, with the cost.
+    /// The waiting requests with their costs, ordered by start tag and then by arrival.
     waiting: BTreeMap<(u64, u64), (u64, oneshot::Sender<Pass>)>,
 }
 
-/// The lanes with a request under way.
+/// The admission queues that have a request in flight.
 #[derive(Clone, Default)]
 pub(super) struct Admission(Arc<Mutex<BTreeMap<Lane, Queue>>>);
 
-/// The place of a request, until it is dropped.
+/// An admitted request's share of its queue's byte budget, released on drop.
 pub(super) struct Pass {
     admission: Admission,
     lane: Lane,
@@ -83,7 +86,8 @@ impl Admission {
         admission
     }
 
-    /// Queues a request. Its pass comes at once if there is room.
+    /// Queues a request, and returns a receiver for its permit. The permit is available immediately if the budget has
+    /// room.
     fn enter(&self, lane: Lane, origin: Origin, cost: u64, budget: u64) -> oneshot::Receiver<Pass> {
         let (sender, receiver) = oneshot::channel();
         {
@@ -98,7 +102,7 @@ impl Admission {
         receiver
     }
 
-    /// Takes `cost` back, and admits the next requests.
+    /// Returns `cost` bytes to the lane's budget, and admits the waiting requests that fit.
     fn release(&self, lane: Lane, cost: u64) {
         let mut admitted = Vec::new();
         {
@@ -123,7 +127,7 @@ impl Admission {
                 queue.budget
             );
             invariant!(queue.under_way > 0 || queue.waiting.is_empty(), "costly requests wait in an idle lane");
-            // An origin whose end has passed is as one that is new.
+            // Drop finish tags that the clock has passed, because such an origin is treated like a new one anyway.
             if queue.ends.len() > 2 * queue.waiting.len() {
                 queue.ends.retain(|_, end| *end > queue.clock);
             }
@@ -131,15 +135,15 @@ impl Admission {
                 lanes.remove(&lane);
             }
         }
-        // A pass that comes back takes the lock.
+        // Send outside the lock: a permit whose receiver is gone is dropped here, and its release takes the lock.
         for (sender, cost) in admitted {
             drop(sender.send(Pass { admission: self.clone(), lane, cost }));
         }
     }
 }
 
-/// The bytes that count for `op`, if it is costly. The later steps of a transaction never wait, since its keys are
-/// locked.
+/// Returns the bytes to charge for `op`, or `None` if it needs no admission. The later steps of a transaction never
+/// wait, because the transaction already holds locks.
 #[inline]
 pub(super) fn cost(op: &Op) -> Option<u64> {
     let page = |rows: u32, bytes: u32| u64::from(bytes).min(u64::from(rows) * ROW_BYTES);
@@ -158,8 +162,8 @@ pub(super) fn cost(op: &Op) -> Option<u64> {
 }
 
 impl<E: Env> Router<E> {
-    /// Waits until a request of this `cost` may go to `store`. It has `left` until its deadline. An error says why it
-    /// must not.
+    /// Waits until a request of `cost` bytes is admitted to `lane`. `left` is the time until the request's deadline.
+    /// Returns an overload message if the wait times out.
     pub(super) async fn admit(&self, lane: Lane, origin: Origin, cost: u64, left: Duration) -> Result<Pass, String> {
         let steps = self.round_trip(lane.0).unwrap_or_default().div_duration_f64(ROUND_TRIP_STEP) as u64;
         let budget = ADMITTED_BYTES.get() * (1 + steps);

@@ -1,4 +1,4 @@
-//! The requests to shards, each with the type of its answer. Those for ranges are in [`super::scans`].
+//! Typed requests to shards. Scans and lists are in [`super::scans`].
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,12 +14,13 @@ use crate::{
 };
 
 impl<E: Env> Router<E> {
-    /// The value of a key, if it is there.
+    /// Returns the value of `key`, or `None` if the key does not exist.
     pub(crate) fn get(&self, key: Bytes) -> impl Future<Output = Result<Option<Bytes>, Error>> {
         self.send(Op::get(key)).map(|answer| Ok(found(answer?)?.map(|found| found.value)))
     }
 
-    /// Sends `op` until `deadline`. It also returns the tries before the answered one.
+    /// Sends a transaction operation to its shard, retrying until `deadline`. Returns the reply together with a record
+    /// of the earlier attempts.
     pub(crate) fn ask_shard(
         &self,
         op: impl Into<Arc<TxnOp>>,
@@ -28,7 +29,8 @@ impl<E: Env> Router<E> {
         self.ask_shard_briefly(op, Duration::MAX, deadline)
     }
 
-    /// As [`Self::ask_shard`], but no retry begins after `retry_time`. A try under way has until `deadline`.
+    /// Sends a transaction operation like [`Self::ask_shard`], but starts no retry once `retry_time` has elapsed. An
+    /// attempt in flight may still run until `deadline`.
     pub(crate) fn ask_shard_briefly(
         &self,
         op: impl Into<Arc<TxnOp>>,
@@ -43,24 +45,24 @@ impl<E: Env> Router<E> {
         )
     }
 
-    /// As [`Self::send`], with the deadline of a transaction.
+    /// Sends `op` like [`Self::send`], but with an explicit `deadline`, such as that of a transaction.
     pub(crate) async fn send_until(&self, op: Op, deadline: Instant) -> Result<Answer, Error> {
         Ok(self.send_within(op, Origin::default(), Some(deadline), Duration::MAX).await?.0)
     }
 }
 
-/// The answer to a read.
+/// Extracts the result of a read, and fails on any other type of response.
 pub(crate) fn found(answer: Answer) -> Result<Option<Found>, Error> {
     if let Answer::Found(found, _) = answer { Ok(found) } else { Err(Error::unexpected_reply("a read")) }
 }
 
-/// The answer to a write.
+/// Extracts the result of a write. Any other type of response is an error with an unknown outcome.
 pub(crate) fn written(answer: Answer) -> Result<Written, Error> {
     let Answer::Written(written) = answer else { return Err(Error::unexpected_reply("a write").may_have_happened()) };
     Ok(written)
 }
 
-/// The answer to an export.
+/// Extracts the page of an export, and fails on any other type of response.
 pub(crate) fn exported(answer: Answer) -> Result<Exported, Error> {
     if let Answer::Exported(page) = answer { Ok(page) } else { Err(Error::unexpected_reply("an export")) }
 }

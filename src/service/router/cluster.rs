@@ -1,4 +1,5 @@
-//! The cluster as a node knows it: routes, stores and members, from Prophet, from other stores, and from its own store.
+//! A node's view of the cluster: routes, stores and Prophet's members, learned from Prophet, from peers and from the
+//! local store.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,14 +17,14 @@ use crate::{
     wire::{Inventory, Knowledge, MemberInfo, Policy, ProphetReply, ProphetRequest, Request, Response, StoreInfo},
 };
 
-/// After this time without Prophet, peers are asked for their routes. It is enough for one silent member and the next
-/// one's answer.
+/// How long a route refresh waits for Prophet before it falls back to peers. Long enough for one member to time out and
+/// the next to respond.
 const PROPHET_PATIENCE: Duration = Duration::from_millis(1500);
-/// The time for a peer to answer with its routes.
+/// Timeout for a peer's response to a request for its routes.
 const PEER_PATIENCE: Duration = Duration::from_millis(500);
-/// After this many unanswered heartbeats of its store a node reports that Prophet is silent.
+/// Number of store heartbeat intervals without a response after which a node reports Prophet as unreachable.
 const HEARTBEATS_UNANSWERED: u32 = 4;
-/// The least time between two requests for routes.
+/// Minimum interval between two route refreshes.
 const REFRESH_EVERY: Duration = Duration::from_millis(100);
 
 /// The cluster as this node knows it.
@@ -31,24 +32,24 @@ const REFRESH_EVERY: Duration = Duration::from_millis(100);
 pub struct ClusterStatus {
     /// This node's store.
     pub store: StoreId,
-    /// The cluster.
+    /// The cluster's id.
     pub cluster: ClusterId,
-    /// All shards.
+    /// The routes of all shards.
     pub routes: Vec<ShardRoute>,
-    /// All stores.
+    /// All stores of the cluster.
     pub stores: Vec<StoreInfo>,
     /// Prophet's members.
     pub members: Vec<MemberInfo>,
-    /// The leading member; none if it is not known.
+    /// The member that leads Prophet, or `ReplicaId::NONE` if unknown.
     pub leader: ReplicaId,
-    /// Replicas that are out of service.
+    /// The quarantined replicas, which serve no requests.
     pub quarantined: BTreeSet<ReplicaId>,
-    /// True if Prophet's leader has just answered; otherwise this is the last known state.
+    /// True if this status came from Prophet's leader just now, and false if it is the last known state.
     pub fresh: bool,
 }
 
 impl State {
-    /// Quarantined replicas, by Prophet's last answer and by this node's own store.
+    /// Returns the quarantined replicas that Prophet last reported, plus those of the local store.
     fn known_quarantined(&self) -> BTreeSet<ReplicaId> {
         let routes = self.cache.all().into_iter().filter(|route| self.quarantined.contains_key(&route.shard.id));
         let own = routes.filter_map(|route| route.shard.peer_on(self.store).map(|peer| peer.replica));
@@ -57,8 +58,8 @@ impl State {
 }
 
 impl<E: Env> Router<E> {
-    /// Asks for routes, once for all requests that need them. The requests do not wait for that, since the answer may
-    /// take longer than they have time.
+    /// Starts a background refresh of the route cache, unless one is in flight or started very recently. Requests do
+    /// not wait for it, because it may outlast their deadlines.
     pub(super) fn refresh(&self) {
         if self.may_refresh() {
             let router = self.clone();
@@ -70,7 +71,8 @@ impl<E: Env> Router<E> {
         }
     }
 
-    /// Asks Prophet for all routes. Without Prophet it asks the other stores, until one has a newer route.
+    /// Fetches all routes from Prophet. If Prophet does not respond, queries the other stores until one returns a newer
+    /// route.
     async fn ask_around(&self) {
         if within(&self.env, self.rpc.patience(PROPHET_PATIENCE), self.ask_prophet()).await.flatten().is_some() {
             return;
@@ -81,7 +83,8 @@ impl<E: Env> Router<E> {
             let others = address_book.stores.values().filter(|store| store.id != own);
             others.map(|store| (store.id, store.client_address.clone())).collect()
         };
-        // The node that has made the routes useless would use up another `PEER_PATIENCE`.
+        // Query recently unresponsive stores last. The node whose failure caused this refresh would waste another
+        // `PEER_PATIENCE`.
         stores.sort_by_key(|(store, _)| lock(&self.state).rotation.avoids(*store));
         for (_, address) in stores {
             let answer =
@@ -89,7 +92,8 @@ impl<E: Env> Router<E> {
             if let Ok(Response::Routes { routes, stores }) = answer {
                 lock(&self.state).has_company = true;
                 lock(&self.address_book).learn_from_peer(stores);
-                // A peer whose routes are as old as this node's names the leader that has just been forgotten.
+                // Do not stop for routes with a known term: a peer that is equally stale only repeats the leader that
+                // was just cleared.
                 let is_known = |route: &ShardRoute| lock(&self.state).cache.has_term_of(route);
                 let (known, others): (Vec<_>, Vec<_>) = routes.into_iter().partition(is_known);
                 self.learn(&known);
@@ -122,7 +126,8 @@ impl<E: Env> Router<E> {
                 (state.cluster, state.leader) = (cluster, leader);
                 state.out_of_service = quarantined.into_iter().collect();
                 let (store, mut routes, quarantined) = (state.store, state.cache.all(), state.known_quarantined());
-                // A dead store cannot report that it lost its leaderships.
+                // Hide leaders on stores that miss their heartbeats. A dead store cannot report that it lost its
+                // leaderships.
                 let leads = |leader: &Peer| !stores.iter().any(|store| store.id == leader.store && store.is_silent());
                 routes.iter_mut().for_each(|route| route.leader = route.leader.filter(leads));
                 Some(ClusterStatus { store, cluster, routes, stores, members, leader, quarantined, fresh: true })
@@ -131,35 +136,36 @@ impl<E: Env> Router<E> {
         }
     }
 
-    /// Prophet has just answered this node.
+    /// Records that Prophet has just responded to this node.
     pub fn hear_prophet(&self) {
         let mut state = lock(&self.state);
         (state.prophet_heard, state.has_company) = (Some(self.env.now()), true);
     }
 
-    /// The time since Prophet answered this node, or since this node started.
+    /// Returns the time since Prophet last responded, or since this node started if it never has.
     pub fn prophet_silence(&self) -> Duration {
         self.env.now().since(lock(&self.state).prophet_heard.unwrap_or_default())
     }
 
-    /// The time of Prophet's last answer, if there was one since this node started.
+    /// Returns when Prophet last responded, or `None` if it has not since this node started.
     pub(crate) fn prophet_heard(&self) -> Option<Instant> {
         lock(&self.state).prophet_heard
     }
 
-    /// Takes over newer routes. True if there was one.
+    /// Adds `routes` to the cache, except where it has newer ones. Returns whether the cache changed.
     pub fn learn(&self, routes: &[ShardRoute]) -> bool {
         let mut state = lock(&self.state);
         routes.iter().filter(|route| state.cache.learn(route)).count() > 0
     }
 
-    /// This node's store is registered.
+    /// Records this node's store id and cluster id once the store is registered.
     pub fn set_store(&self, store: StoreId, cluster: ClusterId) {
         let mut state = lock(&self.state);
         (state.store, state.cluster) = (store, cluster);
     }
 
-    /// This node's store reports changed replicas.
+    /// Applies the local store's report of `changed` and removed (`gone`) replicas. `quarantined`, if present, replaces
+    /// the list of quarantined ones.
     pub fn learn_local(
         &self,
         changed: Vec<ShardRoute>,
@@ -180,7 +186,7 @@ impl<E: Env> Router<E> {
         }
     }
 
-    /// Confirms the stores of the address book with which this node shares a shard.
+    /// Marks the unconfirmed stores in the address book as confirmed if they share a shard with this node.
     pub(crate) fn confirm_neighbours(&self) {
         let unconfirmed = lock(&self.address_book).unconfirmed.clone();
         for store in unconfirmed {
@@ -191,13 +197,13 @@ impl<E: Env> Router<E> {
         }
     }
 
-    /// The routes and stores for a peer that asks.
+    /// Returns all cached routes and all known stores, as sent to a peer that requests them.
     pub fn known(&self) -> (Vec<ShardRoute>, Vec<StoreInfo>) {
         let routes = lock(&self.state).cache.all();
         (routes, lock(&self.address_book).stores.values().cloned().collect())
     }
 
-    /// The addresses of all stores that are in use.
+    /// Returns the sorted client addresses of all stores that are neither removed nor lost.
     pub(crate) fn store_addresses(&self) -> Vec<String> {
         let address_book = lock(&self.address_book);
         let stores = address_book.stores.values().filter(|store| !store.state.is_gone());
@@ -207,7 +213,8 @@ impl<E: Env> Router<E> {
         addresses
     }
 
-    /// The answer of this node, which has `policy`, to the census of a recovery.
+    /// Builds this node's inventory for a recovery: its replicas and what it knows about the cluster, including its
+    /// copy of the `policy`.
     pub fn inventory(&self, policy: Option<Policy>) -> Inventory {
         let (routes, stores) = self.known();
         let address_book = lock(&self.address_book).clone();
@@ -219,7 +226,7 @@ impl<E: Env> Router<E> {
         Inventory { store: state.store, replicas, knowledge }
     }
 
-    /// The cluster: from Prophet if it answers soon, otherwise as it was last known.
+    /// Returns the cluster's status from Prophet, or the last known status if Prophet does not respond in time.
     pub async fn status(&self) -> ClusterStatus {
         if let Some(status) = self.ask_prophet().await {
             return status;
@@ -238,12 +245,12 @@ impl<E: Env> Router<E> {
         }
     }
 
-    /// This node's store; none before it is registered.
+    /// Returns this node's store id, or `StoreId::NONE` before the store is registered.
     pub fn store(&self) -> StoreId {
         lock(&self.state).store
     }
 
-    /// The range of the shard of `key` and the store of its leader, if that is known to be another node.
+    /// Returns the key range and the leader's store for the shard of `key`, if another node is known to lead it.
     pub(crate) fn led_elsewhere(&self, key: &[u8]) -> Option<(KeyRange, StoreId)> {
         let state = lock(&self.state);
         let route = state.cache.find(key)?;
@@ -251,17 +258,17 @@ impl<E: Env> Router<E> {
         Some((route.shard.range.clone(), leader.store))
     }
 
-    /// This node's cluster; none before its store runs.
+    /// Returns this node's cluster id, which is unset until its store has started.
     pub fn cluster(&self) -> ClusterId {
         lock(&self.state).cluster
     }
 
-    /// The settings of the cluster, as Prophet sent them last.
+    /// Returns the cluster settings that Prophet last sent.
     pub fn known_settings(&self) -> Option<crate::config::ClusterSettings> {
         lock(&self.address_book).settings.clone()
     }
 
-    /// The shards with a replica on this node, as its store knows them, and the replicas out of service.
+    /// Returns the routes of this node's replicas as its store reports them, and all known quarantined replicas.
     pub async fn local(&self) -> (Vec<ShardRoute>, BTreeSet<ReplicaId>) {
         let state = lock(&self.state);
         let elsewhere = state.cache.all().into_iter().filter(|route| state.quarantined.contains_key(&route.shard.id));
@@ -269,14 +276,14 @@ impl<E: Env> Router<E> {
         (state.local.values().cloned().chain(here).collect(), state.known_quarantined())
     }
 
-    /// Whether this node leads a shard that another node could lead.
+    /// Returns whether this node leads any shard that has another voter to transfer leadership to.
     pub async fn leads_with_others(&self) -> bool {
         let state = lock(&self.state);
         let leads = |route: &ShardRoute| route.leader.is_some_and(|leader| leader.store == state.store);
         state.local.values().any(|route| leads(route) && route.shard.voters().count() > 1)
     }
 
-    /// If Prophet has been silent for longer, the node reports it.
+    /// Returns how long Prophet may go without responding before this node reports it as unreachable.
     pub(super) fn prophet_patience(&self) -> Duration {
         let settings = lock(&self.address_book).settings.clone();
         settings.map_or(self.store_heartbeat, |settings| settings.heartbeat(self.store_heartbeat))

@@ -1,5 +1,5 @@
-//! Remembers when this node's replicas have last served a linearizable read of the etcd layer. From then on such a
-//! replica has all that was committed before that read began, so the layer can read it without a round trip.
+//! Tracks when each local replica last served a linearizable read for the etcd layer. Such a read confirms that the
+//! replica has everything committed before the read began, so the layer can then read from it without a round trip.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -18,15 +18,15 @@ use crate::{
     wire::{Answer, Op, ScanDetail},
 };
 
-/// By shard. An entry goes with its replica.
+/// The last linearizable etcd read that each local replica served, by shard. An entry is removed with its replica.
 #[derive(Default)]
 pub(super) struct Confirmations(BTreeMap<ShardId, Confirmation>);
 
 struct Confirmation {
-    /// Of the shard's epoch. After a merge the replica has keys of which the read has shown nothing.
+    /// Epoch version at the read. A merge adds keys that the read did not cover.
     version: u64,
     began: Instant,
-    /// When the last read in the background was started.
+    /// When the confirmation was last renewed, or a background read to renew it was started.
     refreshed: Instant,
 }
 
@@ -47,7 +47,8 @@ impl State {
 }
 
 impl<E: Env> Router<E> {
-    /// The replica of `route` on `store` has answered `op`, which was sent after `began`.
+    /// Records that the replica on `store` served `op`, which was sent after `began`. Only reads of the etcd layer's
+    /// keys on a local replica count.
     #[inline]
     pub(super) fn note_answer(&self, op: &Op, route: &ShardRoute, store: StoreId, began: Instant) {
         if !op.may_follower_answer() || !is_reserved_key(op.key()) {
@@ -62,7 +63,8 @@ impl<E: Env> Router<E> {
         }
     }
 
-    /// Sends a get or a scan to this node's replica as a local read, if that is recent enough, and else as usual.
+    /// Sends a get or a scan to the local replica as a local read if that replica satisfies `recency`, and as a
+    /// linearizable read otherwise.
     pub(crate) async fn send_recent(&self, origin: Origin, op: Op, recency: Recency) -> Result<Recent<Answer>, Error> {
         if let Some((route, peer, address, as_of)) = self.recent_replica(&op, recency) {
             let mut tries = Tries { is_local: true, ..Tries::new(origin, self.env.now()) };
@@ -76,7 +78,8 @@ impl<E: Env> Router<E> {
         Ok(Recent { rows: Box::pin(self.send_for(origin, op)).await?, as_of: None })
     }
 
-    /// This node's voter for `op`, with its address and its last confirmation. It starts the next one if that is wanted.
+    /// Returns the local voter for `op` with its route, address and confirmation time, if it satisfies `recency`.
+    /// Starts a background read to renew the confirmation when that is due.
     fn recent_replica(&self, op: &Op, recency: Recency) -> Option<(Arc<ShardRoute>, Peer, String, Instant)> {
         let now = self.env.now();
         let mut state = lock(&self.state);
@@ -99,21 +102,23 @@ impl<E: Env> Router<E> {
                 order: Order::Ascending,
                 is_part: false,
             };
-            // After a failure the confirmation grows old, until a read has to be linearizable.
+            // Ignore a failure: the confirmation then ages until reads fall back to being linearizable.
             self.env.spawn("confirm a replica", async move { drop(router.send(read).await) });
         }
         let address = lock(&self.address_book).stores.get(&peer.store)?.client_address.clone();
         Some((route, peer, address, as_of))
     }
 
-    /// Whether this node leads the shard of `key`, and its replica has served a read that began at `time` or later.
+    /// Returns whether this node leads the shard of `key`, and its replica has served a linearizable read that began at
+    /// `time` or later.
     pub(crate) fn has_led_since(&self, key: &[u8], time: Instant) -> bool {
         let is_leader = self.guess_leader(key, 0) == Some(self.store());
         let state = lock(&self.state);
         is_leader && state.cache.find(key).and_then(|route| state.confirmations.of(route)) >= Some(time)
     }
 
-    /// A sum over the shards of the etcd layer that this node leads, which changes with each of their terms.
+    /// Returns a fingerprint of the etcd layer's shards that this node leads. The value changes with the term of any of
+    /// them.
     pub(crate) fn etcd_leaderships(&self) -> u64 {
         let keyspaces = rows::keyspaces();
         let state = lock(&self.state);

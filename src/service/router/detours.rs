@@ -1,12 +1,12 @@
-//! Calls that go through a third node while the direct link is cut.
+//! Relays calls through a third node while the direct link is down.
 //!
-//! After a call got no answer, a search pings its address directly and through other stores. Calls take the way of the
-//! last ping that was answered, so a write is not entrusted to a node that is gone. The search ends when the address
-//! answers directly, or when there is no way to it and no caller needs one.
+//! When a call gets no response, a search pings its address both directly and through other stores. Calls follow the
+//! path of the last successful ping, so that a write is not handed to a dead relay. The search stops when the address
+//! responds directly, or when no path exists and no caller needs one.
 //!
 //! Invariants:
-//! - a call takes one way, and is sent once on each part of it (by construction);
-//! - a forwarded call ends as [`CallError::NotSent`] only if this node or the third one knows that it never left
+//! - a call takes a single path, and is sent once on each hop (by construction);
+//! - a relayed call fails with [`CallError::NotSent`] only if this node or the relay knows that it was never sent
 //!   (check L).
 
 use std::{
@@ -28,20 +28,21 @@ use crate::{
     wire::{Forward, Forwarded, Request, Response},
 };
 
-/// The head start of the direct ping.
+/// How long a search waits for the direct ping before it sends relayed pings.
 const HEAD_START: Duration = Duration::from_millis(100);
-/// The time for a ping through another store.
+/// Timeout for a ping that is relayed through another store.
 const PING_PATIENCE: Duration = Duration::from_secs(1);
-/// The pause between two rounds of pings.
+/// Delay between two rounds of pings.
 const PAUSE: Duration = Duration::from_millis(500);
-/// Stores that a round tries, beside the one in use.
+/// Number of candidate relays to ping per round, in addition to the current relay.
 const TRIED_PER_ROUND: usize = 3;
-/// A search that finds no way ends this long after the last failed call.
+/// How long after the last failed call a search continues if it finds no relay.
 const NEEDED_FOR: Duration = Duration::from_secs(2);
-/// A detour is logged in this round. Shorter ones are usual while a node that has restarted is dialled again.
+/// Number of successful rounds after which relaying is logged. Brief relaying is normal while reconnecting to a
+/// restarted node.
 const LOGGED_IN_ROUND: u32 = 4;
 
-/// Makes the calls of one channel. Cheap to clone.
+/// Makes calls on one channel, and relays them through another store if the direct link is down. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Detours<E: Env>(Arc<Shared<E>>);
 
@@ -50,15 +51,15 @@ struct Shared<E: Env> {
     rpc: Rpc<E>,
     channel: Channel,
     address_book: Arc<Mutex<AddressBook>>,
-    /// By the address that does not answer.
+    /// The active relay searches, keyed by the unreachable address.
     searches: Mutex<BTreeMap<String, Search>>,
 }
 
 #[derive(Default)]
 struct Search {
-    /// The client address of the store that forwards.
+    /// The client address of the current relay, if one was found.
     via: Option<String>,
-    /// The rounds that have found a way.
+    /// The number of rounds that found a relay.
     found: u32,
     last_failure: Instant,
 }
@@ -68,12 +69,12 @@ impl<E: Env> Detours<E> {
         Detours(Arc::new(Shared { env, rpc, channel, address_book, searches: Mutex::default() }))
     }
 
-    /// As [`Rpc::call`], directly or through another store.
+    /// Makes a call like [`Rpc::call`], either directly or through a relay.
     pub async fn call(&self, address: &str, request: Forwarded, patience: Duration) -> Result<Response, CallError> {
         self.call_until(address, request, patience, async { self.0.env.sleep(patience).await }).await
     }
 
-    /// As [`Self::call`], and waits until `end` resolves. That must not take longer than `patience`.
+    /// Makes a call like [`Self::call`], but times out when `end` resolves. `end` must resolve within `patience`.
     pub async fn call_until(
         &self,
         address: &str,
@@ -110,7 +111,7 @@ impl<E: Env> Detours<E> {
             "a write goes through a third node"
         );
         probe!(Detours, matches!(request, Forwarded::Prophet(_)), "a request to Prophet goes through a third node");
-        // The third node gives up first, so that there is time for its report that the request never left.
+        // The relay times out first, which leaves it time to report that the request was never sent.
         let forward = Forward { address: address.to_owned(), patience: patience - patience / 8, request };
         match self.0.rpc.call_until(Channel::Client, via, Request::Forward(Box::new(forward)), end).await? {
             Response::NotForwarded => Err(CallError::NotSent),
@@ -119,16 +120,17 @@ impl<E: Env> Detours<E> {
         }
     }
 
-    /// This node would drop the answer of such a store, and a third node that does not know better would pass it on.
+    /// Returns whether all known nodes at `address` are removed or lost. This node would drop a direct response from
+    /// such a store, but a relay with stale information would pass it on.
     fn has_only_gone_stores(&self, address: &str) -> bool {
         let address_book = self.address_book();
         let mut nodes = address_book.nodes_at(self.0.channel, address).peekable();
         nodes.peek().is_some() && nodes.all(|node| address_book.is_gone(node))
     }
 
-    /// `address` has not answered in time.
+    /// Starts or extends the search for a relay to `address`, after a call to it failed or was slow.
     pub fn begin_search(&self, address: &str) {
-        // No node forwards for one that is not registered.
+        // Peers do not relay for a node that is not registered, and such a node does not know the cluster version yet.
         let may_forward = self.address_book().version >= ClusterVersion::OLDEST;
         if !may_forward || self.0.rpc.is_own(address) {
             return;
@@ -157,7 +159,7 @@ impl<E: Env> Detours<E> {
         }
     }
 
-    /// Pings `address` in all ways. Whether the search goes on.
+    /// Pings `address` directly and through relays. Returns whether the search should continue.
     async fn round(&self, address: &str, turn: usize) -> bool {
         let Shared { env, rpc, channel, .. } = &*self.0;
         let direct = async {
@@ -182,7 +184,7 @@ impl<E: Env> Detours<E> {
         }
     }
 
-    /// The first store that brings an answer of `address`.
+    /// Returns the first candidate relay through which `address` responds to a ping.
     async fn find_way(&self, address: &str, turn: usize) -> Option<String> {
         let (stores, patience) = (self.candidates(address, turn), self.0.rpc.patience(PING_PATIENCE));
         let pings = stores.iter().map(|via| {
@@ -193,7 +195,7 @@ impl<E: Env> Detours<E> {
         select_ok(pings).await.ok().map(|(via, _)| via.clone())
     }
 
-    /// The store in use, and the next few of the others.
+    /// Returns the relays to ping in this round: the current one, and the next few other stores.
     fn candidates(&self, address: &str, turn: usize) -> Vec<String> {
         let in_use = self.searches().get(address).and_then(|search| search.via.clone());
         let address_book = self.address_book();

@@ -1,4 +1,4 @@
-//! Prophet's members, as its client URL gives them.
+//! Discovers Prophet's members over HTTP, through a member's client URL.
 
 use std::time::Duration;
 
@@ -12,20 +12,20 @@ use crate::{
     wire::MemberInfo,
 };
 
-/// Prophet's members; empty before this node belongs to a cluster.
+/// Prophet's membership, as returned by `GET /members`. Empty until the responding node belongs to a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "DiscoveryJson", from = "DiscoveryJson")]
 pub struct Discovery {
-    /// The cluster.
+    /// The cluster's id.
     pub cluster: ClusterId,
-    /// The leading member; none if it is not known.
+    /// The member that leads Prophet, or `ReplicaId::NONE` if unknown.
     pub leader: ReplicaId,
-    /// All members.
+    /// All members of Prophet.
     pub members: Vec<MemberInfo>,
 }
 
 impl Discovery {
-    /// Whether the leading member runs on `node`.
+    /// Returns whether Prophet's leader runs on `node`.
     pub(crate) fn is_led_by(&self, node: NodeToken) -> bool {
         self.members.iter().any(|member| member.id == self.leader && member.node == node)
     }
@@ -51,35 +51,36 @@ struct MemberJson {
     voter: bool,
 }
 
-/// The answer of a member of Prophet to `GET /founding`. Unlike [`Discovery`] it is right from the node's first moment.
+/// A Prophet member's bootstrap status, as returned by `GET /founding`. Unlike [`Discovery`], it is accurate as soon as
+/// the node starts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct Standing {
-    /// Its key `host`; empty if it has none.
+    /// The node's `host` configuration key, or empty if unset.
     pub host: String,
-    /// Its key `peers`.
+    /// The node's `peers` configuration key.
     pub peers: Vec<String>,
-    /// Its cluster; 0 if it has none.
+    /// The id of the node's cluster, or 0 if it has none.
     pub cluster_id: u64,
-    /// Whether it has set the damaged files of a cluster aside.
+    /// Whether the node has quarantined corrupt files, and so has belonged to a cluster before.
     pub had_cluster: bool,
-    /// Whether it has `peers`, and takes writes.
+    /// Whether the node has `peers` configured and accepts writes.
     pub takes_writes: bool,
-    /// Whether it serves keys, with or without `peers`.
+    /// Whether the node serves keys, regardless of `peers`.
     #[serde(default)]
     pub serves: bool,
-    /// Its data folder.
+    /// The token that identifies the node's data directory.
     pub node: u64,
-    /// Its incarnation.
+    /// The node's incarnation, which changes with each start.
     pub incarnation: u64,
 }
 
-/// Asks the member at `url` (`http://host:port`) for all members.
+/// Fetches Prophet's membership from the member at `url` (`http://host:port`).
 pub async fn fetch_members<E: Env>(env: &E, url: &str, timeout: Duration) -> Result<Discovery, String> {
     parse(&get(env, url, "/members", timeout).await?)
 }
 
-/// Asks the member at `url` for its standing.
+/// Fetches the bootstrap status of the Prophet member at `url`.
 pub(crate) async fn fetch_standing<E: Env>(env: &E, url: &str, timeout: Duration) -> Result<Standing, String> {
     parse(&get(env, url, "/founding", timeout).await?)
 }

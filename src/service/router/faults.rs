@@ -1,6 +1,7 @@
-//! The [sites](crate::buggify) at which the simulator makes a router's calls fail. A server has none of this code.
+//! The [fault injection sites](crate::buggify) at which the simulator fails a router's calls. None of this code is
+//! active in a real server.
 //!
-//! Rare requests have sites of their own, since frequent ones would take all strikes of a shared site.
+//! Rare request types have their own sites, because frequent types would use up all injections at a shared one.
 
 use std::time::Duration;
 
@@ -15,11 +16,11 @@ use crate::{
 pub(super) const REFUSED: &str = "the simulator has refused the request";
 pub(super) const DROPPED: &str = "the simulator has dropped the answer";
 
-/// The time in which a postponed call must leave its node.
+/// Timeout for a call that the simulator has postponed. The request must leave the node within this time.
 const POSTPONED_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl<E: Env> Router<E> {
-    /// Fails if `op` is not to be sent now.
+    /// Injects a fault before `op` is sent, by refusing or postponing it.
     #[inline(always)]
     pub(super) fn buggify_request(&self, op: &Op) -> Result<(), Error> {
         buggify!(E, Reads, "read-refused", op.is_read(), return Err(refused()));
@@ -33,7 +34,7 @@ impl<E: Env> Router<E> {
         Ok(())
     }
 
-    /// Fails if the answer to `op` is to be lost.
+    /// Injects the loss of the response to `op`.
     #[inline(always)]
     pub(super) fn buggify_answer(op: &Op) -> Result<(), Error> {
         buggify!(E, Writes, "write-answer-lost", !op.is_read(), return Err(unknown()));
@@ -43,13 +44,13 @@ impl<E: Env> Router<E> {
         Ok(())
     }
 
-    /// Sends `op` after `pause`, and gives the error that its caller hears now.
+    /// Sends `op` in the background after `pause`, and returns an unknown-outcome error for the caller.
     fn postpone(&self, pause: Pause, op: &Op) -> Error {
         let router = self.clone();
         let op = op.clone();
         self.env.spawn("postponed request", async move {
             pause.await;
-            // It stands for a request that was on its way, which nobody retries.
+            // No retries, because this simulates a single request that was delayed in the network.
             let _ = router.send_within(op, Origin::default(), None, Duration::ZERO).await;
         });
         unknown()
@@ -57,7 +58,7 @@ impl<E: Env> Router<E> {
 }
 
 impl<E: Env> Rpc<E> {
-    /// Makes a call after `pause`, and gives the error that its caller hears now.
+    /// Makes the call in the background after `pause`, and returns [`CallError::Lost`] for the caller.
     pub(super) fn postpone(&self, pause: Pause, channel: Channel, address: &str, request: Request) -> CallError {
         let rpc = self.clone();
         let address = address.to_owned();
@@ -81,7 +82,8 @@ pub(super) fn is_inquiry(op: &Op) -> bool {
     matches!(op, Op::Txn(step) if matches!(**step, TxnOp::Inquire(..)))
 }
 
-/// A shard answers an inquiry like this after a restart, a snapshot or a merge.
+/// Returns the response of a shard that has forgotten a transaction's outcome, as after a restart, a raft snapshot or a
+/// merge.
 pub(super) fn forgotten() -> Answer {
     Answer::Txn(TxnAnswer::Outcome(None))
 }

@@ -1,4 +1,4 @@
-//! Groups keys by their shards, as far as the routes are known.
+//! Groups keys by shard, according to the route cache, which may be stale.
 
 use std::ops::Range;
 
@@ -6,17 +6,17 @@ use super::Router;
 use crate::{buggify::buggify, env::Env, mutex::lock, types::ShardId};
 
 impl<E: Env> Router<E> {
-    /// The shard of `key`, as far as the routes are known.
+    /// Returns the shard that `key` is routed to, according to the route cache.
     pub(crate) fn shard_of(&self, key: &[u8]) -> Option<ShardId> {
         lock(&self.state).cache.find_before(key).map(|route| route.shard.id)
     }
 
-    /// Whether one shard has both keys, as far as the routes are known.
+    /// Returns whether `first` and `last` are in the same shard, according to the route cache.
     pub(crate) fn is_one_shard(&self, first: &[u8], last: &[u8]) -> bool {
         lock(&self.state).cache.find_before(last).is_none_or(|route| *route.shard.range.start <= *first)
     }
 
-    /// The places of ascending keys, in one range for each shard, as far as the routes are known.
+    /// Splits the ascending `keys` into one index range per shard, according to the route cache.
     pub(crate) fn by_shard<K: AsRef<[u8]>, T>(&self, keys: &[(K, T)]) -> Vec<Range<usize>> {
         buggify!(E, Transactions, "txn-splits-unknown", keys.len() > 1, return Vec::from_iter(Some(0..keys.len())));
         let state = lock(&self.state);

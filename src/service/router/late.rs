@@ -1,5 +1,6 @@
-//! A try whose answer is late. It goes on, since the store may only be distant or busy. But it ends as soon as another
-//! replica has done the work, or is the only one that can.
+//! Handles an attempt whose response is late, and hedges slow reads. The attempt keeps waiting, because the store may
+//! only be distant or busy. It is abandoned as soon as another replica has served the request, or is the only one that
+//! can.
 
 use std::{pin::pin, time::Duration};
 
@@ -21,26 +22,28 @@ use crate::{
     wire::Op,
 };
 
-/// The tries of a read that wait at once. A further one is given up when it is late.
+/// Maximum number of overdue attempts of one read that stay in flight. Beyond that, a late attempt times out instead of
+/// being hedged.
 const BESIDE_MAX: u8 = 3;
 
-/// After a store was overtaken, as when its disk hangs, the reads of all shards go elsewhere for so long.
+/// How long the reads of all shards avoid a store after a hedged read beat it, as happens when its disk hangs.
 const LATE_STORE_PAUSE: Duration = Duration::from_secs(5);
 
-/// A try under way.
+/// An attempt that is in flight and whose response is late.
 pub(super) struct Try<'a> {
     pub op: &'a Op,
     pub route: &'a ShardRoute,
     pub store: StoreId,
     pub address: &'a str,
     pub tries: &'a Tries,
-    /// The times at which a read is tried elsewhere too, and at which this try ends.
+    /// When a read is hedged by also sending it to another replica.
     pub overdue: Instant,
+    /// When this attempt times out.
     pub until: Instant,
 }
 
 impl Tries {
-    /// Whether the next tries of `op` may run beside this one.
+    /// Returns whether `op` may be hedged, so that further attempts run in parallel with the current one.
     pub(super) fn may_run_beside(&self, op: &Op) -> bool {
         planted!(EndLateReads, return false);
         op.is_read() && self.beside < BESIDE_MAX
@@ -48,14 +51,14 @@ impl Tries {
 }
 
 impl State {
-    /// The store that was overtaken lately.
+    /// Returns the store that reads currently avoid, because a hedged read recently beat it.
     #[inline]
     pub(super) fn late_store(&self, now: Instant) -> Option<StoreId> {
         self.overtaken.filter(|(_, until)| now < *until).map(|(store, _)| store)
     }
 
-    /// A voter on another store, if that of the `usual` one is late with reads. That store may still lead: while it has
-    /// nothing to write, only its reads of cold rows wait for a hung disk.
+    /// Returns a voter on another store if the `usual` replica's store is slow to serve reads. The slow store may
+    /// remain leader: as long as it has nothing to write, a hung disk blocks only its reads of cold rows.
     #[inline]
     pub(super) fn other_reader(
         &mut self,
@@ -67,7 +70,7 @@ impl State {
     ) -> Option<Peer> {
         let late = tries.waits_at.or(self.late_store(now))?;
         let is_other = |peer: &Peer| peer.store != late;
-        // Followers refuse some reads, such as that of a locked key, so the late store gets every third try.
+        // Followers refuse some reads, such as that of a locked key, so the slow store still gets every third attempt.
         if usual.as_ref().is_some_and(is_other) || !op.may_follower_answer() || tries.count % 3 == 2 {
             return None;
         }
@@ -77,27 +80,31 @@ impl State {
 }
 
 impl<E: Env> Router<E> {
-    /// Resolves when the try is to end, with the result of the tries beside it if there is one.
+    /// Resolves when a late attempt should be abandoned: it timed out, a hedged read finished, or another store became
+    /// leader. Returns `Some` if that also decides the request's outcome.
     pub(super) fn outlast<'a>(&'a self, late: Try<'a>, pass: Option<Pass>) -> BoxFuture<'a, Option<Next>> {
         Box::pin(async move {
             let Try { op, route, store, address, tries, overdue, until } = late;
             let by_time = async {
                 self.env.sleep(overdue.since(self.env.now())).await;
-                // It may wait for a lock or a dead store, and the requests behind it need not.
+                // Release the admission permit. This attempt may be blocked on a lock or a dead store, which must not
+                // hold up the queue.
                 drop(pass);
                 if !tries.may_run_beside(op) || self.env.now() >= until {
                     self.env.sleep(until.since(self.env.now())).await;
                     return None;
                 }
                 probe!(Routing, "a read is tried again beside a try that is late");
-                // Other requests must not lose the route to a leader that is only slow.
+                // Keep the cached leader if it still responds to pings. Other requests must not lose the route to a
+                // leader that is only slow.
                 let why = if self.has_answered(store, tries.last_try + SEARCH_AFTER) {
                     unavailable(format!("{store} answers late"))
                 } else {
                     self.detours.begin_search(address);
                     self.no_answer(route, store)
                 };
-                // No other replica can name a newer route, and the tries beside this one would wait for the same store.
+                // A shard with a single replica needs a route refresh: no other replica can redirect, so hedged
+                // attempts would wait for the same store.
                 let is_lone = route.shard.peers.len() == 1;
                 planted!(KeepLoneRoute, let is_lone = false);
                 if is_lone {
@@ -111,7 +118,8 @@ impl<E: Env> Router<E> {
                 Some(Next::Beside(outcome))
             };
             let by_successor = async {
-                // An old leader that works still answers, and only it can tell the outcome of a plain write.
+                // Keep waiting while the old leader is responsive: it will still respond, and only it knows the outcome
+                // of a write without an id.
                 while !successor::can_answer(op) && !self.is_unresponsive(store) {
                     self.env.sleep(INTERVAL).await;
                 }
@@ -120,7 +128,8 @@ impl<E: Env> Router<E> {
             };
             match select(pin!(by_time), pin!(by_successor)).await {
                 Either::Left((beside, _)) => beside,
-                // The pages of an export are only on the store with its view, so its caller must begin the shard again.
+                // Only the store with an export's view can serve its pages, so the caller must restart the export of
+                // this shard.
                 Either::Right(_) if op.holder().is_some() => Some(Next::Failed(self.no_answer(route, store))),
                 Either::Right(_) => None,
             }

@@ -1,4 +1,4 @@
-//! Reaches the node that leads a shard, for work that should run there.
+//! Finds and calls the node that leads a shard, for work that should run on that node.
 
 use std::time::Duration;
 
@@ -11,14 +11,16 @@ use crate::{
 };
 
 impl<E: Env> Router<E> {
-    /// The store that leads the shard of `key`, by this node's own replica or else by the cache. After wrong guesses
-    /// every other one is a replica in turn, since the cache may stay stale while Prophet is away.
+    /// Guesses which store leads the shard of `key`, from the local replica or else from the route cache. After
+    /// `failures` wrong guesses, every second guess rotates through the replicas, because the cache can stay stale
+    /// while Prophet is unavailable.
     pub(crate) fn guess_leader(&self, key: &[u8], failures: usize) -> Option<StoreId> {
         let route = {
             let state = lock(&self.state);
             let has_key = |route: &&ShardRoute| route.shard.range.contains(key);
             let cached = state.cache.find(key);
-            // The cache forgets a leader after any timeout, also one on this very node.
+            // Prefer the local replica's route: the cache clears its leader after any timeout, even if the leader is on
+            // this node.
             let own = match cached {
                 Some(cached) => state.local.get(&cached.shard.id).filter(|own| has_key(own) && own.term >= cached.term),
                 None => state.local.values().find(has_key),
@@ -36,21 +38,23 @@ impl<E: Env> Router<E> {
         peers.get(failures / 2 % peers.len().max(1)).map(|peer| peer.store)
     }
 
-    /// The store that leads the shard of `key` if that is known, and otherwise a replica, which names the leader.
+    /// Returns the store that leads the shard of `key` if it is known, and otherwise the store of some replica, which
+    /// will redirect to the leader.
     pub(crate) fn likely_leader(&self, key: &[u8]) -> Option<StoreId> {
         let state = &mut *lock(&self.state);
         let route = state.cache.find_before(key)?;
         route.leader.or_else(|| state.rotation.next(&route.shard.peers, 0, self.env.now())).map(|peer| peer.store)
     }
 
-    /// `store` does not lead the shard of `key`. Returns whether another leader is known.
+    /// Records that `store` does not lead the shard of `key`, and caches the `route` that it returned. Returns whether
+    /// another leader is known.
     pub(crate) fn redirect(&self, key: &[u8], store: StoreId, route: Option<&ShardRoute>) -> bool {
         self.learn(route.map(std::slice::from_ref).unwrap_or_default());
         self.doubt_leader(key, store);
         lock(&self.state).cache.find(key).is_some_and(|route| route.leader.is_some())
     }
 
-    /// Forgets the leader of the shard of `key`, if it is on `store`.
+    /// Clears the cached leader of the shard of `key`, if that leader is on `store`.
     pub(crate) fn doubt_leader(&self, key: &[u8], store: StoreId) {
         let cache = &mut lock(&self.state).cache;
         let led = cache.find(key).filter(|route| route.leader.is_some_and(|leader| leader.store == store));
@@ -59,7 +63,7 @@ impl<E: Env> Router<E> {
         }
     }
 
-    /// `store` has not answered, so other replicas are asked first for a while.
+    /// Records that `store` did not respond, so that other replicas are preferred for a while.
     pub(crate) fn avoid(&self, store: StoreId) {
         lock(&self.state).rotation.avoid(store, self.env.now());
     }

@@ -1,11 +1,12 @@
-//! The router: any node takes any request, and finds the leader of the key's shard. It sends each request to that
-//! leader, or a read to a voter on this node, and learns routes from the answers.
+//! The router, which lets any node accept any request. It sends each request to the leader of the key's shard, or a
+//! read to a voter on this node, and learns routes from the responses.
 //!
 //! Invariants:
-//! - a write is sent again only if an answer or the network says that it did not happen, or if it has an id (asserted);
-//! - a read may be sent again at any time (check L);
+//! - a write is retried only if a response or the network proves that it had no effect, or if it has an id (asserted);
+//! - a read may be retried at any time (check L);
 //! - refusals carry routes, so that a node learns them without Prophet (asserted in `requests/mod.rs`);
-//! - a request that goes through a third node has the same three outcomes as a direct one (check L).
+//! - a request relayed through a third node has the same three outcomes as a direct one: done, not done or unknown
+//!   (check L).
 
 mod address_book;
 mod admission;
@@ -86,66 +87,70 @@ use successor::{SEARCH_AFTER, Searches};
 
 pub use crate::{status::Check, wire::Answer};
 
-/// A read waits at most this long for one store before it tries another one too.
+/// Maximum time that a read waits for one store before it is also sent to another.
 const READ_TIMEOUT_MAX: Duration = Duration::from_millis(1000);
-/// One try of a read takes at most the deadline divided by this.
+/// Minimum number of read attempts that fit into the request deadline: each waits at most the deadline divided by this.
 const READ_TRIES_MIN: u32 = 4;
-/// After a follower on this node could not answer a read, the shard's leader is asked for this time.
+/// How long a shard's reads go to its leader after the follower on this node failed to serve one.
 const FOLLOWER_PAUSE: Duration = Duration::from_secs(1);
-/// The time for which a write waits for a leadership to leave a full disk. The Redis port gives up soon after it, and
-/// could not say then that the write did not happen.
+/// How long a write is retried while leadership moves away from a full disk. The Redis port times out soon afterwards,
+/// and could then no longer report that the write had no effect.
 const FULL_DISK_WAIT: Duration = Duration::from_millis(1500);
-/// The pause before a request is tried again: short at first, since a shard that was split or moved has a leader soon,
-/// then doubled up to the longest.
+/// Initial delay before a retry, doubled up to [`PAUSE_MAX`]. The delay starts short because a shard that was split or
+/// moved soon has a leader.
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(160);
-/// Even with a new route, one try in this many is followed by a pause: two stores may each name the other as leader.
+/// One in this many attempts is followed by a backoff even if it returned a new route. Otherwise two stores that each
+/// report the other as leader would cause a busy loop.
 const TRIES_PER_PAUSE: u32 = 4;
-/// A store that holds the view of an export and has no replica any more gets so many tries. It may be dead, and then a
-/// replica says that the export is over.
+/// Number of attempts to read an export page from a store that holds the export's view but no longer has a replica.
+/// That store may be dead, so later attempts go to a replica, which reports that the export has expired.
 const FORMER_HOLDER_TRIES: u32 = 2;
 
 const NOT_REGISTERED: &str = "this node is not registered with Prophet yet";
 
+/// The mutable state that all clones of a [`Router`] share.
 #[derive(Default)]
 struct State {
     cache: RouteCache,
     /// The routes of this node's own replicas.
     local: BTreeMap<ShardId, ShardRoute>,
-    /// This node's own replicas that are out of service, with the reason.
+    /// This node's quarantined replicas, each with the reason.
     quarantined: BTreeMap<ShardId, String>,
-    /// Replicas of all stores that are out of service, by Prophet's last answer.
+    /// The quarantined replicas of all stores, as of Prophet's last response.
     out_of_service: BTreeSet<ReplicaId>,
     store: StoreId,
     cluster: ClusterId,
-    /// Prophet's leader.
+    /// The member that leads Prophet, as last reported.
     leader: ReplicaId,
-    /// Whether another node, or this node's own member of Prophet, has answered since the start. A node with an old
-    /// copy of its folder gets no answer.
+    /// Whether another node, or this node's own Prophet member, has responded since startup. A node that runs on a
+    /// stale copy of its data directory gets no response.
     has_company: bool,
-    /// The time of Prophet's last answer.
+    /// When Prophet last responded to this node.
     prophet_heard: Option<Instant>,
-    /// Whether Prophet has last said that it hears no other store.
+    /// Whether Prophet last reported that all other stores are missing their heartbeats.
     are_others_silent: bool,
-    /// Shards whose follower on this node could not answer a read: until then their leaders are asked.
+    /// Shards whose follower on this node failed to serve a read, each with the time until which reads go to the
+    /// leader.
     followers_behind: BTreeMap<ShardId, Instant>,
-    /// The last store that another one has overtaken with a read, and the time until which reads go elsewhere first.
+    /// The last store whose pending read was served sooner by another store, and the time until which reads prefer
+    /// other stores.
     overtaken: Option<(StoreId, Instant)>,
     rotation: Rotation,
     answers: Answers,
     confirmations: Confirmations,
     searches: Searches,
     pings: Pings,
-    /// The time of the last request for routes.
+    /// When the last route refresh started.
     refreshed: Option<Instant>,
-    /// Whether routes are being asked for.
+    /// Whether a route refresh is in flight.
     refreshing: bool,
     unlogged: Unlogged,
-    /// Whether the range of the etcd layer is known to be reserved. It stays so for good.
+    /// Whether the etcd layer's key range is known to be reserved. Never reset, because the reservation is permanent.
     is_reserved: bool,
 }
 
-/// The router of a node. Cheap to clone.
+/// Sends a node's requests to shard leaders and to Prophet, with retries. Cheap to clone.
 #[derive(Clone)]
 pub struct Router<E: Env> {
     env: E,
@@ -159,28 +164,28 @@ pub struct Router<E: Env> {
     admission: Admission,
     node: Arc<NodeStatus>,
     entry_bytes_max: u64,
-    /// The tick of this node's store, which ends a poll that much late.
+    /// The tick interval of this node's store. A long poll can return up to this much late.
     tick: Duration,
     election_timeout: Duration,
     deadline: Duration,
     slow_request: Duration,
-    /// Interval between heartbeats of this node's store. Down-times may demand a shorter one.
+    /// The configured interval between this node's store heartbeats. The down-time settings may require a shorter one.
     store_heartbeat: Duration,
 }
 
-/// The result of a try.
+/// The outcome of one attempt at a request, which decides whether and when to retry.
 enum Next {
     Done(Answer),
     Failed(Error),
-    /// It did not happen. Try again at once, since the answer brought a route.
+    /// The attempt had no effect. Retry immediately, because the response carried a better route.
     Again(Error),
-    /// It did not happen. Try again after a pause.
+    /// The attempt had no effect. Retry after a backoff.
     Later(Error),
-    /// The tries beside this one have ended.
+    /// The hedged attempts that ran in parallel with this one finished first, with this result.
     Beside(Result<Answer, Error>),
     /// The leader's disk is full, and another replica may take over soon.
     Full(Error),
-    /// It may have happened, and it is idempotent. Try again after a pause.
+    /// The attempt may have taken effect, but the request is idempotent. Retry after a backoff.
     Unsure(Error),
 }
 
@@ -191,7 +196,7 @@ impl Next {
 }
 
 impl<E: Env> Router<E> {
-    /// A router that starts with the routes of `address_book`.
+    /// Creates a router whose route cache starts with the routes saved in `address_book`.
     pub fn new(
         env: E,
         rpc: Rpc<E>,
@@ -244,7 +249,7 @@ impl<E: Env> Router<E> {
         &self.piggyback
     }
 
-    /// The state of this node.
+    /// Returns this node's status, such as whether it is starting or serving.
     pub(crate) fn node(&self) -> &Arc<NodeStatus> {
         &self.node
     }
@@ -269,44 +274,44 @@ impl<E: Env> Router<E> {
         Routes(lock(&self.state))
     }
 
-    /// The tick of this node's store.
+    /// Returns the tick interval of this node's store.
     pub(crate) fn tick(&self) -> Duration {
         self.tick
     }
 
-    /// Locks the generator for the jitter and the ids of requests.
+    /// Locks the random generator used for jitter and request ids.
     pub(crate) fn rng(&self) -> MutexGuard<'_, Rng> {
         lock(&self.rng)
     }
 
-    /// `limits.request-deadline` of this node.
+    /// Returns this node's `limits.request-deadline`.
     pub(crate) fn deadline(&self) -> Duration {
         self.deadline
     }
 
-    /// Whether all nodes know what this version has added.
+    /// Returns whether the cluster version is at least `version`, so that all nodes support its features.
     pub fn knows(&self, version: ClusterVersion) -> bool {
         planted!(UseVersionEarly, return true);
         lock(&self.address_book).version >= version
     }
 
-    /// The version of the cluster; `None` until Prophet has told this node.
+    /// Returns the cluster version, or `None` until this node has learned it from Prophet.
     pub(crate) fn known_version(&self) -> Option<ClusterVersion> {
         let version = lock(&self.address_book).version;
         (version > ClusterVersion::FIRST || !self.store().is_none()).then_some(version)
     }
 
-    /// Whether the cluster is known to have a version below this one.
+    /// Returns whether the cluster version is known to be below `version`.
     pub(crate) fn lacks(&self, version: ClusterVersion) -> bool {
         self.known_version().is_some_and(|known| known < version)
     }
 
-    /// The version of the cluster. It refuses a request that reaches this node before Prophet has registered it.
+    /// Returns the cluster version, or fails if this node has not registered with Prophet yet.
     pub(crate) fn demand_registered(&self) -> Result<ClusterVersion, Error> {
         self.known_version().ok_or_else(|| Error::new(Cause::Starting, NOT_REGISTERED))
     }
 
-    /// Refuses a request that needs a later version of the cluster.
+    /// Fails unless the cluster version is at least `version`.
     pub(crate) fn demand_version(&self, version: ClusterVersion) -> Result<(), Error> {
         let known = self.demand_registered()?;
         if self.knows(version) {
@@ -317,41 +322,41 @@ impl<E: Env> Router<E> {
         Err(Error::new(Cause::NeedsVersion { needed: version }, why))
     }
 
-    /// Refuses a write while the cluster is new and not yet replicated.
+    /// Fails while the cluster refuses writes because it is new and not yet replicated.
     #[inline]
     pub(crate) fn demand_writable(&self) -> Result<(), Error> {
         self.node.why_no_writes().map_or(Ok(()), |why| Err(Error::new(Cause::Starting, why)))
     }
 
-    /// Refuses a client's request while this node serves no key.
+    /// Fails while this node refuses all client requests for keys, including reads.
     #[inline]
     pub(crate) fn demand_serving(&self) -> Result<(), Error> {
         if self.node.serves_no_key_since().is_some() { self.demand_writable() } else { Ok(()) }
     }
 
-    /// Refuses a request before this node has a store, and serves keys.
+    /// Fails until this node has a registered store and serves keys.
     pub(crate) fn demand_store(&self) -> Result<(), Error> {
         self.demand_serving()?;
         if self.store().is_none() { Err(Error::new(Cause::Starting, NOT_REGISTERED)) } else { Ok(()) }
     }
 
-    /// `raft.max-entry-bytes` of this node.
+    /// Returns this node's `raft.max-entry-bytes`.
     pub(crate) fn entry_bytes_max(&self) -> u64 {
         self.entry_bytes_max
     }
 
-    /// Sends `op` to the shard of its key, until the deadline of `[limits] request-deadline`.
+    /// Sends `op` to the shard that holds its key, and retries until `limits.request-deadline` expires.
     pub(crate) fn send(&self, op: Op) -> impl Future<Output = Result<Answer, Error>> {
         self.send_for(Origin::default(), op)
     }
 
-    /// As [`Self::send`]. If it is costly, it takes turns with the requests of other origins.
+    /// Sends `op` like [`Self::send`], on behalf of `origin`. Costly requests are queued fairly among origins.
     pub(crate) fn send_for(&self, origin: Origin, op: Op) -> impl Future<Output = Result<Answer, Error>> {
         self.send_within(op, origin, None, Duration::MAX).map(|result| result.map(|(answer, _)| answer))
     }
 
-    /// As [`Self::send`], with another deadline if one is given. It also returns the tries before the last one. No retry
-    /// begins after `retry_time`.
+    /// Sends `op` with retries until `deadline`, which defaults to the request deadline. No retry starts once
+    /// `retry_time` has elapsed. Returns the result together with a record of the earlier attempts.
     async fn send_within(
         &self,
         op: Op,
@@ -425,8 +430,8 @@ impl<E: Env> Router<E> {
         }
     }
 
-    /// Tries one replica. If none of a shard's replicas leads or answers, the route may be older than all of them, so
-    /// it is asked for again.
+    /// Sends `op` to one replica. If all replicas of the shard have failed, this also refreshes the routes, because the
+    /// cached route may list only replicas that have since moved.
     async fn attempt(&self, op: &Op, tries: &mut Tries, now: Instant, left: Duration) -> Next {
         let Some((route, peer, address, heard)) = self.guess(op, tries, now) else {
             self.refresh();
@@ -436,7 +441,8 @@ impl<E: Env> Router<E> {
             if heard.needs_ping(op) { Box::pin(self.ping(op, peer.store, &address, left)).await } else { Some(left) };
         let next = match left {
             Some(left) => self.try_peer(op, &route, peer, &address, tries, left).await,
-            // A scan meets this store in one shard after the other, so a pause for each would add up.
+            // Skip the backoff: a scan hits the unresponsive store in one shard after another, so the delays would add
+            // up.
             None if heard == Heard::Unresponsive && tries.count == 0 => {
                 return Next::Again(self.no_answer(&route, peer.store));
             }
@@ -451,8 +457,8 @@ impl<E: Env> Router<E> {
         let has_listed = matches!(next, Next::Done(Answer::Range(RangeAnswer::Listed { .. })));
         planted!(ForgetListingLeader, let has_listed = false);
         if has_listed {
-            // Only a leader lists, and watches rely on that to find it. If their lists and polls both took replicas in
-            // rotation, each list could reach the leader and each poll miss it.
+            // Only a leader serves a list, and watches rely on that to find the leader. If lists and polls both rotated
+            // through the replicas, every list could reach the leader and every poll miss it.
             lock(&self.state).cache.learn_leader(route.shard.id, peer.replica);
         }
         let is_refused = matches!(next, Next::Again(_) | Next::Later(_));
@@ -482,7 +488,7 @@ impl<E: Env> Router<E> {
         next
     }
 
-    /// The time for one try of a read.
+    /// Returns the timeout for one read attempt, given the time `left` until the deadline.
     fn read_timeout(&self, left: Duration) -> Duration {
         left.min(READ_TIMEOUT_MAX).min(self.deadline / READ_TRIES_MIN)
     }
@@ -508,7 +514,8 @@ impl<E: Env> Router<E> {
                 Err(why) => return Next::Failed(Error::new(Cause::Overloaded, why)),
             }
         }
-        // A retried write would queue behind the original, so a try gets all the time while its store leads.
+        // A retried write would queue behind the original, so the attempt gets all remaining time as long as its store
+        // is the leader.
         let patience = self.read_timeout(left);
         let timeout = if op.is_read() && !tries.may_run_beside(op) { patience } else { left };
         let is_local = tries.is_local;
@@ -519,7 +526,7 @@ impl<E: Env> Router<E> {
         let end = async {
             let early = SEARCH_AFTER.min(patience);
             self.env.sleep(early).await;
-            // A ping may have come before the request.
+            // Read the clock again, because a ping may have delayed the request.
             let (now, store) = (self.env.now(), peer.store);
             let (overdue, until) = (now + (patience - early), now + (timeout - early));
             beside = self.outlast(Try { op, route, store, address, tries, overdue, until }, pass).await;
@@ -535,7 +542,8 @@ impl<E: Env> Router<E> {
             Err(CallError::NotSent) => {
                 let mut state = lock(&self.state);
                 state.forget_leader_on(route, peer.store);
-                // It has waited for a connection that is neither opened nor refused, and the next try would too.
+                // The connection attempt hung without being accepted or refused. Avoid the store, or the next attempt
+                // would hang too.
                 if self.env.now() >= now + patience / 2 {
                     state.distrust(peer.store, self.env.now());
                 }
@@ -582,7 +590,8 @@ impl<E: Env> Router<E> {
         }
     }
 
-    /// Whether Prophet can move the leadership away from the full disk of `leader`, by the last heartbeats.
+    /// Returns whether Prophet can move leadership away from the full disk of `leader`: another voter had free space in
+    /// its last heartbeat.
     fn may_move_to_space(&self, op: &Op, leader: Peer) -> bool {
         let Some(route) = lock(&self.state).cache.share_before(op.key()).cloned() else { return false };
         let book = lock(&self.address_book);
@@ -590,6 +599,8 @@ impl<E: Env> Router<E> {
         route.shard.voters().any(|peer| peer.store != leader.store && has_space(peer))
     }
 
+    /// Updates the route cache from a refusal. Retries immediately if the cache then points to another leader, and
+    /// otherwise after a backoff.
     fn learn_refusal(&self, op: &Op, shard: ShardId, peer: Peer, refusal: &Refusal) -> Next {
         let mut state = lock(&self.state);
         let mut learnt = false;
@@ -611,7 +622,8 @@ impl<E: Env> Router<E> {
         if is_another { Next::Again(why) } else { Next::Later(why) }
     }
 
-    /// The follower on this node could not answer a read: it is behind, or its leader is gone.
+    /// Sends the shard's reads to its leader for a while if `peer`, which failed to serve a read, is on this node. That
+    /// follower is lagging or has lost its leader.
     fn pass_over_follower(&self, shard: ShardId, peer: Peer) {
         let (now, mut state) = (self.env.now(), lock(&self.state));
         if peer.store == state.store {
@@ -620,17 +632,20 @@ impl<E: Env> Router<E> {
         }
     }
 
-    /// The replica on this node, if it can answer this read: that saves the way to the leader and back.
+    /// Returns the voter on this node if it can serve the read `op`, which saves a round trip to the leader.
     fn own_voter(&self, state: &State, route: &ShardRoute, op: &Op, now: Instant) -> Option<Peer> {
         let peer = route.shard.peer_on(state.store).filter(|peer| peer.role == PeerRole::Voter).copied();
         let is_behind = || state.followers_behind.get(&route.shard.id).is_some_and(|until| *until > now);
         peer.filter(|_| op.may_follower_answer() && !is_behind() && !self.is_stalled(now))
     }
 
-    /// The route, replica and address to try. That is the replica on this node if it can answer, then the leader if it
-    /// is known, otherwise the replicas in turn. If no shard is known for the key, the shard before it may have had
-    /// the key before a split, and names the new one when it refuses. The later pages of an export are on the store
-    /// that holds its view, also if its replica has moved away.
+    /// Chooses the route, replica and address for the next attempt, and reports how recently that store responded.
+    /// Prefers the local replica if it can serve `op`, then the known leader, and otherwise rotates through the
+    /// replicas.
+    ///
+    /// If no cached shard contains the key, the preceding shard is used: it may have held the key before a split, and
+    /// its refusal then carries the new route. Later pages of an export go to the store that holds the export's view,
+    /// even if its replica has moved away.
     fn guess(&self, op: &Op, tries: &Tries, now: Instant) -> Option<(Arc<ShardRoute>, Peer, String, Heard)> {
         let is_in_use =
             |store: &StoreId| lock(&self.address_book).stores.get(store).is_some_and(|info| !info.state.is_gone());
@@ -660,7 +675,7 @@ fn unavailable(why: impl Into<Box<str>>) -> Error {
     Error::new(Cause::Unavailable, why)
 }
 
-/// The step after a write that may have happened.
+/// Decides how to continue after a write with an unknown outcome: retry if it is idempotent, and fail otherwise.
 fn unsure(op: &Op, why: Error) -> Next {
     planted!(RetryUnknown, return Next::Later(why));
     if op.may_repeat() { Next::Unsure(why) } else { Next::Failed(why.may_have_happened()) }

@@ -1,8 +1,8 @@
-//! The *parts* of a scan: single pages of single shards, which can be checked for changes later.
+//! The *parts* of a scan. A part is one page from one shard, and can later be checked for concurrent changes.
 //!
-//! From cluster version 18 a page comes with the revision of its view, and its check looks only at its own keys. Older
-//! stores tell their revision only in a list. There a part has the revision from before its page, and any write to its
-//! shard counts as a change.
+//! From cluster version 18, a page carries the revision at which it was read, and the check covers only the page's own
+//! keys. Before that version, stores report their revision only in response to a list. A part then uses the revision
+//! from just before its page was read, and any write to the shard counts as a change.
 
 use bytes::Bytes;
 
@@ -15,7 +15,7 @@ use crate::{
     wire::{Op, RangeAnswer, RangeOp, ScanDetail, Span},
 };
 
-/// The keys and the limits of one page.
+/// A request for one page of a scan: the key range, the order and the size limits.
 #[derive(Clone)]
 pub(crate) struct PageRequest {
     pub range: KeyRange,
@@ -25,32 +25,35 @@ pub(crate) struct PageRequest {
     pub detail: ScanDetail,
 }
 
-/// Whether a part needs a revision.
+/// Whether a scan part must carry a revision, which is needed to check it for changes later.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Proof {
     None,
-    /// Only if that takes no further request.
+    /// Fetch the revision only if that needs no extra request.
     IfFree,
     Needed,
 }
 
-/// One page of one shard.
+/// One page of a scan, read from a single shard.
 pub(crate) struct Part {
-    /// In the order of the scan.
+    /// The keys and values, in scan order.
     pub rows: Vec<(Bytes, Bytes)>,
     /// The position of the next page; `None` at the end of the range.
     pub next: Option<Bytes>,
-    /// The revision for [`Router::is_unchanged`]. A part without one has to be read again.
+    /// The revision to pass to [`Router::is_unchanged`]. A part without one cannot be checked and must be read again.
     pub revision: Option<u64>,
-    /// False if the page may have passed a lock.
+    /// Whether the rows were read atomically. False if the read may have continued past a lock.
     pub is_one_moment: bool,
     /// Whether the page is known to end at a locked key.
     pub ends_at_lock: bool,
 }
 
 impl<E: Env> Router<E> {
-    /// Reads the first page of a request. Requests find their shard by their first key, and no key lies just before an
-    /// end. So a descending one begins at the last known boundary, and moves on while a store names a later one.
+    /// Reads the first page of `request` from a single shard.
+    ///
+    /// Requests are routed by their start key, and there is no key "just before" a range's end to route by. A
+    /// descending scan therefore starts at the last known shard boundary, and moves forward as long as a store reports
+    /// a later one.
     pub(crate) async fn read_part(&self, origin: Origin, request: PageRequest, proof: Proof) -> Result<Part, Error> {
         let PageRequest { range, order, rows_max, bytes_max, detail } = request;
         let is_part = proof != Proof::None && self.knows(ClusterVersion::SAFE_DEFAULTS);
@@ -70,13 +73,13 @@ impl<E: Env> Router<E> {
                     Part { rows, next, revision, is_one_moment: revision.is_some(), ends_at_lock }
                 }
                 Answer::Rows { rows, next } => {
-                    // A page that has passed a lock has no other key, and names a next one.
+                    // A page that continued past a lock contains only that key, and always has a `next` position.
                     let is_one_moment = next.is_none() || rows.len() > 1;
                     Part { rows, next, revision, is_one_moment, ends_at_lock: false }
                 }
                 Answer::Range(RangeAnswer::Next(boundary)) if *asked.start < *boundary && asked.contains(&boundary) => {
                     probe!(Reads, "a reverse scan learns of a later shard");
-                    // There may be many unknown shards, and each would cost a request.
+                    // Refresh all routes: there may be many unknown shards, and each would cost another request.
                     self.refresh();
                     asked.start = boundary.into();
                     continue;
@@ -91,10 +94,11 @@ impl<E: Env> Router<E> {
         }
     }
 
-    /// Whether the keys of a part had the values of its revision up to a moment within this call.
+    /// Returns whether the keys in `span` stayed unchanged from its revision until some moment during this call.
     pub(crate) async fn is_unchanged(&self, span: Span) -> Result<bool, Error> {
         if !self.knows(ClusterVersion::SAFE_DEFAULTS) {
-            // Each write and each lock raises the revision, and a list ends with its shard.
+            // Every write and every lock raises the shard's revision. A list stops at the end of its shard, so the
+            // comparison also detects a split.
             return Ok(self.list(&span.range, 0).await?.span == span);
         }
         match self.send(RangeOp::Check(span).into()).await? {

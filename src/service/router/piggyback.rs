@@ -9,7 +9,8 @@ use tokio::sync::Notify;
 
 use crate::env::{Env, within};
 
-/// The signal that a request begins. One task at a time waits for it.
+/// Wakes a background writer when the node's next request starts, so that both share one sync. Only one task may wait
+/// at a time.
 #[derive(Default)]
 pub(crate) struct Piggyback {
     awaits_request: AtomicBool,
@@ -19,14 +20,15 @@ pub(crate) struct Piggyback {
 impl Piggyback {
     /// Resolves when the next request begins, or after `timeout`.
     pub async fn wait<E: Env>(&self, env: &E, timeout: Duration) {
-        // The listener exists before the flag is set, so a request that sees the flag wakes this task.
+        // Create the listener before setting the flag, so that a request that sees the flag wakes this task.
         let request = self.request.notified();
         self.awaits_request.store(true, Ordering::Release);
         within(env, timeout, request).await;
         self.awaits_request.store(false, Ordering::Relaxed);
     }
 
-    /// A request begins. Whether writes have waited for it, which should go first: it may need their keys.
+    /// Signals that a request is starting, and returns whether background writes were waiting. If so, the caller should
+    /// let them run first, because the request may need their keys.
     pub(super) fn hurry(&self) -> bool {
         let is_awaited =
             self.awaits_request.load(Ordering::Relaxed) && self.awaits_request.swap(false, Ordering::AcqRel);

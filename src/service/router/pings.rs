@@ -1,8 +1,10 @@
-//! Round trips to other stores. They show a slow link, tell a frozen node from a busy one, and stretch the waits that
-//! are meant for near nodes. A node answers a ping without its store, so neither disk nor shards have a part in that time.
+//! Pings other stores to measure round-trip times. The results reveal a slow link, distinguish a frozen node from a
+//! busy one, and extend timeouts that assume nearby nodes. A node responds to a ping without involving its store, so
+//! disk and shard load do not affect the time.
 //!
-//! The answer says whether the store is *stalled*, as on a hung disk. A store that is stalled, or whose node is silent,
-//! is *unresponsive*: it has lost its leaderships or soon will, so this one fact spares the wait at each of its shards.
+//! The response also reports whether the store is *stalled*, for example on a hung disk. A store is *unresponsive* if
+//! it is stalled or its node is *silent*, meaning that pings get no response. Such a store has lost its leaderships or
+//! soon will, so requests can skip it instead of timing out once per shard.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -15,25 +17,25 @@ use crate::{
     wire::{Request, Response, StoreState},
 };
 
-/// The stores that a node measures all the time: those with the next ids.
+/// Maximum number of peers that a node pings continuously. It picks the stores whose ids follow its own.
 const MEASURED_MAX: usize = 8;
-/// The least time between two pings to a store.
+/// Minimum interval between two pings to the same store.
 const PING_EVERY: Duration = Duration::from_millis(200);
 const PING_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
 struct Pinged {
-    /// The beginning of the last ping, and whether it is under way.
+    /// When the last ping was sent, and whether it is still in flight.
     last: Option<(Instant, bool)>,
-    /// The beginning of the first one without an answer.
+    /// When the first ping since the store's last response was sent.
     unanswered: Option<Instant>,
     answered: Instant,
-    /// The time of the last [`Response::Stalled`].
+    /// When the store last responded with [`Response::Stalled`].
     stalled: Option<Instant>,
     round_trips: Samples,
 }
 
-/// By store.
+/// The ping results for each store.
 #[derive(Default)]
 pub(super) struct Pings(BTreeMap<StoreId, Pinged>);
 
@@ -49,19 +51,20 @@ impl Pinged {
 }
 
 impl<E: Env> Router<E> {
-    /// Whether this node's store has missed its ticks for as long as its leaders would last.
+    /// Returns whether the local store has not ticked for longer than an election timeout, after which its leaders get
+    /// replaced.
     #[inline]
     pub(super) fn is_stalled(&self, now: Instant) -> bool {
         self.node.store_tick.age(now) >= self.election_timeout + self.tick
     }
 
-    /// This node's answer to a ping of its store.
+    /// Returns this node's response to a ping, which reports whether its store is stalled.
     pub(crate) fn answer_ping(&self) -> Response {
         let is_stalled = self.is_stalled(self.env.now()) && self.known_version().is_some();
         if is_stalled { Response::Stalled } else { Response::Pong }
     }
 
-    /// Pings `store`, unless that is under way or has just been done.
+    /// Pings `store` in the background, unless a ping is in flight or was sent very recently.
     fn begin_ping(&self, store: StoreId) {
         let address = self.address_book().stores.get(&store).map(|info| info.client_address.clone());
         let is_possible = |address: &String| !self.rpc.is_own(address);
@@ -89,13 +92,13 @@ impl<E: Env> Router<E> {
         });
     }
 
-    /// The typical round trip to `store`, if it was measured lately.
+    /// Returns the median round-trip time to `store`, if there are recent samples.
     pub(crate) fn round_trip(&self, store: StoreId) -> Option<Duration> {
         lock(&self.state).pings.0.get(&store)?.round_trips.median(self.env.now())
     }
 
-    /// The round trip to each peer that answers, with its name. The peers that are not measured all the time are pinged
-    /// now, for the next call.
+    /// Returns the name and round-trip time of each responding peer. Also starts a ping to each peer, so that the next
+    /// call has data for those that are not pinged continuously.
     pub(crate) fn round_trips(&self) -> Vec<(String, Duration)> {
         let mut peers: Vec<_> = self.address_book().stores.values().cloned().collect();
         peers.retain(|info| !info.state.is_gone() && !self.is_silent(info.id));
@@ -107,22 +110,24 @@ impl<E: Env> Router<E> {
         measured.collect()
     }
 
-    /// Whether `store` has left pings unanswered for as long as its leaders would last. Each call keeps them going.
+    /// Returns whether pings to `store` have had no response for an election timeout. Each call also starts a ping if
+    /// one is due.
     pub(crate) fn is_silent(&self, store: StoreId) -> bool {
         self.begin_ping(store);
         let now = self.env.now();
         lock(&self.state).pings.0.get(&store).is_some_and(|pinged| pinged.is_silent(self.election_timeout, now))
     }
 
-    /// Whether `store` is silent or stalled. Each call keeps the pings going.
+    /// Returns whether `store` does not respond to pings or is stalled. Each call also starts a ping if one is due.
     pub(super) fn is_unresponsive(&self, store: StoreId) -> bool {
         self.begin_ping(store);
         self.seems_unresponsive(&lock(&self.state), store, self.env.now())
     }
 
-    /// As [`Self::is_unresponsive`], by the pings so far.
+    /// Returns whether `store` is unresponsive according to earlier pings, without starting a new one.
     pub(super) fn seems_unresponsive(&self, state: &State, store: StoreId, now: Instant) -> bool {
-        // A store behind a cut link answers no ping, but the requests that take a detour.
+        // A recent response overrides the pings: a store behind a broken link misses direct pings but still serves
+        // relayed requests.
         if state.answers.heard(store, now) == Heard::JustNow {
             return false;
         }
@@ -136,8 +141,8 @@ impl<E: Env> Router<E> {
             .is_some_and(|pinged| pinged.is_stalled() || pinged.is_silent(self.election_timeout, now))
     }
 
-    /// Whether the shard of `key` has no majority without the stores that were stalled within `period`, and has one with
-    /// them. Each call keeps the pings of its voters going.
+    /// Returns whether the shard of `key` lacks a quorum only because of stores that were stalled within the last
+    /// `period`. Each call also starts any due pings to the shard's voters.
     pub(crate) fn has_waited_for_disks(&self, key: &[u8], period: Duration) -> bool {
         let Some(route) = lock(&self.state).cache.share_before(key).cloned() else { return false };
         route.shard.voters().for_each(|peer| self.begin_ping(peer.store));
@@ -158,20 +163,20 @@ impl<E: Env> Router<E> {
         working < majority && working + stalled >= majority
     }
 
-    /// Whether `store` has answered a ping after that time.
+    /// Returns whether `store` has responded to a ping after `since`.
     pub(super) fn has_answered(&self, store: StoreId, since: Instant) -> bool {
         lock(&self.state).pings.0.get(&store).is_some_and(|pinged| pinged.answered > since)
     }
 
-    /// As [`Self::is_unresponsive`], for the newest store at a client address.
+    /// Returns whether the newest store with this client address [is unresponsive](Self::is_unresponsive).
     pub(crate) fn is_unresponsive_at(&self, address: &str) -> bool {
         let store =
             self.address_book().stores.values().rfind(|info| info.client_address == address).map(|info| info.id);
         store.is_some_and(|store| self.is_unresponsive(store))
     }
 
-    /// Pings some peers. Gives the lower median of the typical round trips to them: if that is long, this node is the
-    /// distant one.
+    /// Pings up to [`MEASURED_MAX`] peers, and returns the lower median of their typical round-trip times. A high value
+    /// means that this node is the distant one.
     pub(crate) fn measure_peers(&self) -> Duration {
         let (own, book) = (self.store(), self.address_book());
         let ring = book.stores.range(own..).chain(book.stores.range(..own)).map(|(_, info)| info);

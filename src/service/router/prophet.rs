@@ -20,11 +20,11 @@ use crate::{
     wire::{Forwarded, MemberInfo, ProphetReply, ProphetRequest, Response},
 };
 
-/// The time for one member to answer.
+/// Timeout for one Prophet member's response.
 const PATIENCE: Duration = Duration::from_millis(800);
-/// The same at most, for a node that cannot register in less.
+/// Upper limit to which the timeout grows while a node's registration keeps timing out.
 const PATIENCE_MAX: Duration = Duration::from_millis(3200);
-/// Members that one request may try.
+/// Maximum number of members that one request tries.
 const HOPS: usize = 6;
 
 /// A client of Prophet. Cheap to clone.
@@ -38,12 +38,12 @@ pub struct ProphetClient<E: Env> {
     /// The configured client URLs of Prophet's members.
     discovery: Arc<Vec<String>>,
     leader: Arc<Mutex<Option<String>>>,
-    /// The timeout before this node has a store, and so before it measures round trips.
+    /// The adaptive timeout used until this node has a store. Before then, it has no round-trip measurements.
     first_timeout: Arc<Mutex<Backoff>>,
 }
 
 impl<E: Env> ProphetClient<E> {
-    /// `discovery` are client URLs, used while no member is known.
+    /// Creates a client. `discovery` lists the members' client URLs, which are queried if no known member responds.
     pub fn new(
         env: E,
         rpc: Rpc<E>,
@@ -64,8 +64,8 @@ impl<E: Env> ProphetClient<E> {
         }
     }
 
-    /// The time for one member to answer. A registration takes a round trip and a commit, so between distant zones it
-    /// would never end in the time that near nodes need.
+    /// Returns the timeout for one member's response. A registration takes a round trip and a commit, so across distant
+    /// zones it would never finish within a timeout meant for nearby nodes.
     fn timeout(&self) -> Duration {
         if self.identity.get().store.is_none() {
             self.first_timeout.lock().expect("no holder panics").delay()
@@ -74,7 +74,7 @@ impl<E: Env> ProphetClient<E> {
         }
     }
 
-    /// A question has ended. If it has taken all of its `timeout`, the next one gets more.
+    /// Increases the registration timeout if the call that started at `began` used up its whole `timeout`.
     fn note_time(&self, began: Instant, timeout: Duration) {
         planted!(FixedRegistrationTimeout, return);
         if self.env.now().since(began) >= timeout {
@@ -82,9 +82,10 @@ impl<E: Env> ProphetClient<E> {
         }
     }
 
-    /// Asks the leader, and follows redirections. `Err` has the reason why there is no answer. A request is repeated
-    /// only if that is harmless. An administrator's command is not: it may have been decided, and another administrator
-    /// may have decided otherwise since.
+    /// Sends `request` to Prophet's leader, following redirects. `Err` explains why no leader responded.
+    ///
+    /// A request with an unknown outcome is retried only if that is harmless. An administrator's command is not
+    /// retried: it may have been committed, and another administrator may have overridden it since.
     pub async fn ask(&self, request: ProphetRequest) -> Result<ProphetReply, String> {
         buggify!(E, Prophet, "prophet-call-refused", return Err(REFUSED.into()));
         buggify!(E, Prophet, "prophet-call-late");
@@ -121,7 +122,7 @@ impl<E: Env> ProphetClient<E> {
                 }
                 Ok(_) => why = format!("{address} answered something else"),
                 Err(error) => {
-                    // The next request should not wait for a silent member again.
+                    // Forget this leader, so that the next request does not wait for the same timeout again.
                     if led.as_ref() == Some(&address) {
                         self.remember(None);
                     }
@@ -145,8 +146,8 @@ impl<E: Env> ProphetClient<E> {
         Err(self.lost_majority().map_or(why.clone(), |cause| format!("{cause}: {why}")))
     }
 
-    /// A sentence about Prophet if most of its members cannot be reached. The error of the last one that was tried
-    /// would hide that.
+    /// Returns an error message if a quorum of Prophet's members is unreachable. The error from the last member tried
+    /// would not reveal that.
     fn lost_majority(&self) -> Option<String> {
         let mut voters = self.address_book.lock().expect("no holder panics").members.clone();
         voters.retain(|member| member.voter);
@@ -163,7 +164,7 @@ impl<E: Env> ProphetClient<E> {
         *self.leader.lock().expect("no holder panics") = leader;
     }
 
-    /// The last known leader, then all other members.
+    /// Returns the addresses to try: the last known leader first, then all other members.
     fn candidates(&self) -> Vec<String> {
         let leader = self.leader.lock().expect("no holder panics").clone();
         let address_book = self.address_book.lock().expect("no holder panics");
@@ -172,8 +173,8 @@ impl<E: Env> ProphetClient<E> {
         leader.into_iter().chain(others).collect()
     }
 
-    /// Asks the configured URLs for the members. Members of another cluster are ignored. A node without a cluster
-    /// believes neither if two clusters answer.
+    /// Fetches Prophet's members from the configured URLs, and returns their addresses. Members of another cluster are
+    /// ignored. If this node has no cluster yet and two different clusters respond, discovery fails.
     async fn discover(&self) -> Result<Vec<String>, String> {
         let mut why = "no client URL of a Prophet member is configured".to_owned();
         let mut cluster = self.identity.get().cluster;
@@ -206,18 +207,20 @@ impl<E: Env> ProphetClient<E> {
         first.map(|found| self.learn(found)).ok_or(why)
     }
 
-    /// Members that were given up can elect a leader among themselves, and would hide the true ones.
+    /// Returns whether the discovered leader is on a removed or lost store. Such members can elect a leader among
+    /// themselves, which would hide the real members.
     fn is_led_by_gone_store(&self, found: &Discovery) -> bool {
         planted!(ListenToGivenUp, return false);
         let address_book = self.address_book.lock().expect("no holder panics");
         found.members.iter().any(|member| member.id == found.leader && address_book.is_gone(member.node))
     }
 
-    /// Remembers the members. Gives their addresses, the leader's first.
+    /// Saves the discovered members in the address book. Returns their addresses, with the leader's first.
     fn learn(&self, Discovery { leader, members, .. }: Discovery) -> Vec<String> {
         let (first, others): (Vec<_>, Vec<_>) = members.iter().cloned().partition(|member| member.id == leader);
         let known = &mut self.address_book.lock().expect("no holder panics").members;
-        // A removed member names the others as it knew them last. Later members have higher ids.
+        // A removed member reports an outdated list. Accept a list without a leader only if it is not older than the
+        // known one; newer members have higher ids.
         let newest = |members: &[MemberInfo]| members.iter().map(|member| member.id).max();
         if !leader.is_none() || newest(&members) >= newest(known) {
             *known = members;

@@ -1,4 +1,4 @@
-//! The requests to Prophet's leader that stand for a request of a client, each with the type of its reply.
+//! Typed requests to Prophet's leader, made on behalf of a client.
 
 use super::Router;
 use crate::{
@@ -9,7 +9,7 @@ use crate::{
     wire::{Decision, OperatorInfo, ProphetReply, ProphetRequest},
 };
 
-/// The operators that Prophet's leader knows.
+/// The running and recently finished operators on Prophet's leader, and its recent decisions about stores.
 pub(crate) struct KnownOperators {
     pub running: Vec<OperatorInfo>,
     pub recent: Vec<OperatorInfo>,
@@ -20,31 +20,33 @@ pub(crate) struct KnownOperators {
 impl<E: Env> Router<E> {
     /// Sends a request to Prophet's leader.
     pub(crate) async fn send_to_prophet(&self, request: ProphetRequest) -> Result<ProphetReply, Error> {
-        // Settings and operators pass: the cluster may need them to become replicated.
+        // Only user changes wait for the cluster to accept writes. A new cluster may need settings and operators to
+        // become replicated.
         if request.changes_users() {
             self.demand_writable()?;
         }
         judge(self.prophet.ask(request).await)
     }
 
-    /// As [`Self::send_to_prophet`]. `pick` takes the content out of a reply that fits the request.
+    /// Sends `request` to Prophet's leader and extracts the result with `pick`, which returns `None` for a reply of the
+    /// wrong type.
     async fn call_prophet<T>(&self, request: ProphetRequest, pick: fn(ProphetReply) -> Option<T>) -> Result<T, Error> {
         let reply = self.send_to_prophet(request).await?;
         pick(reply).ok_or_else(|| Error::unexpected_reply("a request to Prophet"))
     }
 
-    /// Sends a request that Prophet accepts or refuses.
+    /// Sends a command to Prophet's leader, and succeeds if it is accepted.
     pub(crate) async fn command_prophet(&self, request: ProphetRequest) -> Result<(), Error> {
         accepted(self.send_to_prophet(request).await?)
     }
 
-    /// The users of the cluster.
+    /// Fetches the cluster's users from Prophet.
     pub(crate) async fn users(&self) -> Result<Option<Vec<User>>, Error> {
         let pick = |reply| if let ProphetReply::Users(users) = reply { Some(users) } else { None };
         self.call_prophet(ProphetRequest::Users { known: None }, pick).await
     }
 
-    /// The stamp of a policy that has all changes that were decided before this call.
+    /// Fetches the stamp of Prophet's current policy, which includes all changes committed before this call.
     pub(crate) async fn policy_stamp(&self) -> Result<u64, Error> {
         let pick = |reply| if let ProphetReply::Policy(Some(policy)) = reply { Some(policy.stamp) } else { None };
         self.call_prophet(ProphetRequest::Policy { known: 0 }, pick).await
@@ -69,7 +71,7 @@ impl<E: Env> Router<E> {
     }
 }
 
-/// Makes an error of each reply that says that the request was not done.
+/// Converts a failed call, a refusal or an unknown outcome into an [`Error`], and passes other replies through.
 pub(super) fn judge(reply: Result<ProphetReply, String>) -> Result<ProphetReply, Error> {
     match reply {
         Ok(ProphetReply::Refused(why) | ProphetReply::RefusedFor(_, why)) => Err(Error::invalid(why)),
@@ -81,7 +83,7 @@ pub(super) fn judge(reply: Result<ProphetReply, String>) -> Result<ProphetReply,
     }
 }
 
-/// The reply to a command.
+/// Succeeds if Prophet accepted a command. Any other reply is an error with an unknown outcome.
 pub(super) fn accepted(reply: ProphetReply) -> Result<(), Error> {
     if matches!(reply, ProphetReply::Accepted) {
         Ok(())

@@ -1,4 +1,5 @@
-//! Deletes ranges. For an administrator it also merges shards, and raises the versions of all keys.
+//! Operations on key ranges: range deletion, and the administrative commands to merge shards and to raise the version
+//! generation of all keys.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
@@ -18,13 +19,13 @@ use crate::{
     wire::{Op, ProphetRefusal, ProphetReply, ProphetRequest, RangeAnswer, RangeOp, ScanDetail},
 };
 
-/// Shards that one request asks at once.
+/// Maximum number of shards that one range operation contacts concurrently.
 const SHARDS_AT_ONCE: Threshold<usize> = threshold!("range-deletion-shards", 32);
 
-/// The beginning of the error of a deletion that has failed in its midst.
+/// Prefix of the error message for a range deletion that failed after it may have deleted some keys.
 pub(crate) const PARTLY_DELETED: &str = "a part of the keys may be deleted; a repetition finishes it";
 
-/// The state of a deletion, for all its shards.
+/// The progress of a range deletion, shared by its concurrent per-shard requests.
 #[derive(Default)]
 struct Progress {
     may_have_deleted: AtomicBool,
@@ -32,12 +33,13 @@ struct Progress {
 }
 
 impl<E: Env> Router<E> {
-    /// Deletes the keys of `ranges`, with one command for each shard. Each command has the deadline of a request.
+    /// Deletes the keys in `ranges`, with one command per shard. Each command gets its own request deadline.
     pub(crate) async fn delete_ranges(&self, ranges: &[KeyRange]) -> Result<(), Error> {
         self.demand_registered()?;
         let pieces: Vec<_> = ranges.iter().flat_map(|range| lock(&self.state).cache.cut(range)).collect();
         let progress = Progress::default();
-        // After a failure no command begins, but those under way end: their outcomes decide between 503 and 504.
+        // After a failure, start no new commands but wait for those in flight. Their outcomes decide whether the
+        // deletion had no effect (HTTP 503) or may have had one (504).
         let results = stream::iter(pieces).map(|piece| self.delete_in_turn(piece, &progress));
         let first_failure = async |first: Result<(), Error>, result| first.and(result);
         match results.buffer_unordered(SHARDS_AT_ONCE.get()).fold(Ok(()), first_failure).await {
@@ -46,7 +48,8 @@ impl<E: Env> Router<E> {
         }
     }
 
-    /// Deletes keys that were in one shard when its route was learnt.
+    /// Deletes the keys in `rest`, one command at a time. The range was one shard in the route cache, but may have
+    /// split since.
     async fn delete_in_turn(&self, mut rest: KeyRange, progress: &Progress) -> Result<(), Error> {
         while (rest.end.is_empty() || rest.start < rest.end) && !progress.has_failed.load(Relaxed) {
             let result = self.delete_part(&rest, progress).await;
@@ -58,7 +61,7 @@ impl<E: Env> Router<E> {
         Ok(())
     }
 
-    /// Returns the key at which the deletion goes on.
+    /// Sends one delete command for `range`. Returns the key at which to continue, or `None` if the range is done.
     async fn delete_part(&self, range: &KeyRange, progress: &Progress) -> Result<Option<Vec<u8>>, Error> {
         let answer = self.send(RangeOp::Delete(range.clone()).into()).await?;
         progress.may_have_deleted.store(true, Relaxed);
@@ -73,17 +76,19 @@ impl<E: Env> Router<E> {
         }
     }
 
-    /// Makes each later version in the cluster belong to `generation` or a later one. A repetition changes nothing.
+    /// Ensures that all future key versions in the cluster belong to `generation` or a later one. Idempotent.
     pub(crate) async fn raise_generation(&self, generation: u64) -> Result<(), Error> {
         self.demand_version(ClusterVersion::SAFE_DEFAULTS)?;
-        // Prophet first, or the recovery of a shard that is already raised would turn its versions back.
+        // Update Prophet first. Otherwise, recovering a shard that was already raised would move its versions
+        // backwards.
         self.command_prophet(ProphetRequest::RaiseGeneration(generation)).await?;
         let pieces = lock(&self.state).cache.cut(&KeyRange::all());
         let results = stream::iter(pieces).map(|piece| self.raise_generation_in(piece, generation));
         results.buffer_unordered(SHARDS_AT_ONCE.get()).try_collect().await
     }
 
-    /// Splits and merges pass a generation on, so each key needs to be covered only once.
+    /// Raises the generation of each shard in `range`. Splits and merges preserve the generation, so each key needs to
+    /// be covered only once.
     async fn raise_generation_in(&self, range: KeyRange, generation: u64) -> Result<(), Error> {
         let mut key = Bytes::from(range.start.clone());
         while range.contains(&key) {
@@ -99,7 +104,8 @@ impl<E: Env> Router<E> {
     /// Merges the shard that begins at `key` into the one before it.
     pub(crate) async fn merge(&self, key: Bytes) -> Result<(), Error> {
         self.demand_registered()?;
-        // Prophet hears of a split or a deletion one heartbeat later. Half of the deadline is enough to wait for that.
+        // Prophet learns of a split or a deletion only with the next heartbeat, so retry for up to half of the
+        // deadline.
         let deadline = self.env.now() + self.deadline / 2;
         let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
         loop {
@@ -113,7 +119,8 @@ impl<E: Env> Router<E> {
         }
     }
 
-    /// Asks Prophet for leave to merge at `key`. Its refusal is final only if the shard does not show it to be stale.
+    /// Requests Prophet's permission to merge at `key`. A refusal is reported as transient if reading the shard shows
+    /// that Prophet's information is stale.
     async fn may_merge(&self, key: &[u8]) -> Result<(), Error> {
         let (sees_no_boundary, why) = match self.prophet.ask(ProphetRequest::MayMerge(key.to_vec())).await {
             Ok(ProphetReply::RefusedFor(ProphetRefusal::NoBoundary, why)) => (true, why),
@@ -122,9 +129,9 @@ impl<E: Env> Router<E> {
         };
         let range = KeyRange { start: key.to_vec(), end: Vec::new() };
         let page = self.page(Origin::default(), range, 1, 1, ScanDetail::Values).await?;
-        // Only the present owner of the key answers a scan, so the cache has its route now.
+        // Only the shard that currently owns the key serves the scan, so its route is cached by now.
         let is_inside = lock(&self.state).cache.find(key).is_some_and(|route| route.shard.range.start != key);
-        // Prophet's other refusal is of the size, and no empty shard is too large.
+        // Prophet's only other reason to refuse is size. An empty shard cannot be too large, so that refusal is stale.
         if !is_inside && (sees_no_boundary || page.rows.is_empty()) {
             return Err(Error::new(Cause::NoProphet, "Prophet waits for the next heartbeat of the shard at this key"));
         }

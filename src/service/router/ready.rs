@@ -1,6 +1,6 @@
-//! Whether a load balancer should send requests to this node. It should as long as the node can serve some shard: one
-//! shard without a leader or a silent Prophet is the same trouble on every node, and must not take all of them out of
-//! service at once.
+//! Readiness checks, which tell a load balancer whether to send requests to this node. A node is ready as long as it
+//! can serve at least one shard. A leaderless shard or an unreachable Prophet affects every node equally, and must not
+//! take all of them out of service.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,19 +18,19 @@ use crate::{
     wire::{Op, StoreInfo},
 };
 
-/// The time for a read that shows that the node serves. A load balancer often waits for one second.
+/// Timeout for the reads that test whether this node can serve. Load balancers often time out after one second.
 const READ_PATIENCE: Duration = Duration::from_millis(800);
-/// Shards that are read for that, at most.
+/// Maximum number of shards that one readiness check reads.
 const READS_MAX: usize = 8;
 
 impl<E: Env> Router<E> {
-    /// Everything that may be wrong with this node, needed or not.
+    /// Returns the readiness checks that use only local state, both required and informational.
     pub fn checks(&self) -> Vec<Check> {
         let is_blank = {
             let state = lock(&self.state);
             state.cache.is_empty() || !state.has_company
         };
-        // A node that is asked for nothing hears of no routes, and of no other node, until it asks.
+        // An idle node learns no routes and contacts no other node, so it would never become ready without a refresh.
         if is_blank {
             self.refresh();
         }
@@ -66,7 +66,8 @@ impl<E: Env> Router<E> {
         ]
     }
 
-    /// Whether this node can serve any shard. A voter of its own that knows a leader shows that; otherwise it reads.
+    /// Checks whether this node can serve at least one shard. A local voter that knows its leader is sufficient;
+    /// otherwise this sends test reads.
     pub async fn check_service(&self) -> Check {
         if let Some(failed) = self.node.failed_check() {
             return failed;
@@ -76,7 +77,7 @@ impl<E: Env> Router<E> {
             if state.hears_a_leader() == Some(true) {
                 return Check { name: "shards", is_needed: true, trouble: None };
             }
-            // Shards on the same stores fail together.
+            // Read one shard for each set of voter stores, because shards on the same stores fail together.
             let stores = |route: &ShardRoute| route.shard.voters().map(|peer| peer.store).collect::<BTreeSet<_>>();
             let keys = state.cache.all().into_iter().map(|route| (stores(&route), route.shard.range.start));
             keys.collect::<BTreeMap<_, _>>().into_values()
@@ -89,13 +90,14 @@ impl<E: Env> Router<E> {
         Check { name: "shards", is_needed: true, trouble }
     }
 
-    /// Whether a random shard can be read. Unlike [`Self::check_service`] this notices a node that hears its leaders
-    /// but cannot reach them.
+    /// Returns whether a randomly chosen shard can be read. Unlike [`Self::check_service`], this detects a node that
+    /// receives messages from its leaders but cannot reach them.
     pub(crate) async fn can_read_some_shard(&self) -> bool {
         let mut rng = self.rng().fork();
         let start = {
             let state = lock(&self.state);
-            // In a wide outage, the few shards that have a leader must not be overlooked.
+            // Favor local shards that have a leader. In a wide outage, a uniform choice would rarely hit the few that
+            // still work.
             let mut routes: Vec<_> = state.local.values().filter(|route| route.leader.is_some()).cloned().collect();
             if routes.is_empty() || rng.chance(0.5) {
                 routes = state.cache.all();
@@ -105,34 +107,35 @@ impl<E: Env> Router<E> {
         self.ready().is_ok() && self.send(first_read(start.unwrap_or_default())).await.is_ok()
     }
 
-    /// Whether nothing shows that this node is in touch with the cluster. Sends no message.
+    /// Returns whether this node has no evidence of contact with the rest of the cluster. Sends no message.
     pub(crate) fn seems_isolated(&self) -> bool {
         let is_prophet_silent = self.prophet_heard().is_none() || self.prophet_silence() > self.prophet_patience();
         let state = lock(&self.state);
-        // Prophet's only voter may be on this node, and answers it in any partition.
+        // A response from Prophet is not enough: its only voter may be on this node, and responds during any partition.
         state.hears_a_leader().map_or(is_prophet_silent || state.are_others_silent, |hears| !hears)
     }
 
-    /// Whether one of this node's voters knows no leader. Sends no message.
+    /// Returns whether any voter on this node has no known leader. Sends no message.
     pub(crate) fn has_voter_without_leader(&self) -> bool {
         let state = lock(&self.state);
         let votes = |route: &ShardRoute| route.shard.voters().any(|peer| peer.store == state.store);
         state.local.values().any(|route| route.leader.is_none() && votes(route))
     }
 
-    /// Prophet has answered a heartbeat with these stores.
+    /// Records whether all other stores are missing their heartbeats, given the `stores` in Prophet's heartbeat
+    /// response.
     pub(crate) fn hear_of_stores(&self, stores: &[StoreInfo]) {
         let mut state = lock(&self.state);
         let mut others = stores.iter().filter(|store| store.id != state.store && !store.state.is_gone()).peekable();
         state.are_others_silent = others.peek().is_some() && others.all(StoreInfo::is_silent);
     }
 
-    /// The least time that a follower waits for its leader.
+    /// Returns the minimum time that a follower waits for its leader before it starts an election.
     pub(crate) fn election_timeout(&self) -> Duration {
         self.election_timeout
     }
 
-    /// Whether this node can pass requests on; else why not.
+    /// Succeeds if this node can route requests, and otherwise returns the first required check's problem.
     pub fn ready(&self) -> Result<(), String> {
         let mut missing = self.checks().into_iter().filter(|check| check.is_needed);
         missing.find_map(|check| check.trouble).map_or(Ok(()), Err)
@@ -140,15 +143,15 @@ impl<E: Env> Router<E> {
 }
 
 impl State {
-    /// Whether one of this node's voters knows a leader; `None` if the node has no voter. A learner never campaigns,
-    /// and so keeps the name of a silent leader.
+    /// Returns whether any voter on this node knows its leader, or `None` if the node has no voter. Learners are
+    /// ignored: they never campaign, so they keep reporting a leader that is unreachable.
     fn hears_a_leader(&self) -> Option<bool> {
         let voting = self.local.values().filter(|route| route.shard.voters().any(|peer| peer.store == self.store));
         voting.map(|route| route.leader.is_some()).max()
     }
 }
 
-/// A read of the first possible key of the shard that begins at `start`.
+/// Builds a read of the first possible key in the shard that begins at `start`.
 fn first_read(start: Vec<u8>) -> Op {
     Op::get(if start.is_empty() { vec![0] } else { start }.into())
 }

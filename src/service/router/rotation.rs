@@ -1,16 +1,18 @@
-//! Chooses the replica to ask while a shard's leader is unknown. A write that goes to a slow store uses up its deadline
-//! and ends with an unknown outcome, whereas a healthy replica names the leader at once.
+//! Chooses a replica to try while a shard's leader is unknown. A write to a slow store waits until its deadline and has
+//! an unknown outcome, whereas a healthy replica redirects to the leader immediately.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use crate::types::{Instant, Peer, StoreId};
 
-/// A store that did not answer a request is avoided for this time.
+/// How long a store is avoided after it failed to respond to a request.
 const AVOID_FOR: Duration = Duration::from_secs(30);
-/// After this many tries for each replica a request asks avoided stores too: perhaps only they know the route.
+/// Number of attempts per replica after which a request also tries avoided stores, which may be the only ones that know
+/// the route.
 const ROUNDS_AVOIDED: usize = 2;
 
-/// Takes the replicas in turn, counted over all requests, so that short deadlines are not all spent on the same one.
+/// Round-robin choice of a replica. All requests share the counter, so that those with short deadlines do not all start
+/// at the same replica.
 #[derive(Default)]
 pub(super) struct Rotation {
     turn: usize,
@@ -18,17 +20,17 @@ pub(super) struct Rotation {
 }
 
 impl Rotation {
-    /// `store` did not answer a request.
+    /// Avoids `store` for [`AVOID_FOR`], because it did not respond to a request.
     pub fn avoid(&mut self, store: StoreId, now: Instant) {
         self.avoided_until.insert(store, now + AVOID_FOR);
     }
 
-    /// Whether `store` has been silent lately.
+    /// Returns whether `store` is being avoided because it recently failed to respond.
     pub fn avoids(&self, store: StoreId) -> bool {
         self.avoided_until.contains_key(&store)
     }
 
-    /// The next replica for a request that was tried `tries` times.
+    /// Returns the next replica for a request that has already made `tries` attempts.
     pub fn next(&mut self, peers: &[Peer], tries: u32, now: Instant) -> Option<Peer> {
         self.turn = self.turn.wrapping_add(1);
         self.avoided_until.retain(|_, until| *until > now);

@@ -1,4 +1,4 @@
-//! The route cache: which shard has a key, and its leader. It may be wrong, and answers correct it.
+//! The route cache, which maps keys to shards and their leaders. Entries may be stale, and responses correct them.
 //!
 //! Invariant: the ranges in the cache never overlap (asserted).
 
@@ -13,32 +13,34 @@ use crate::{
     types::{KeyRange, ReplicaId, ShardId, ShardRoute, SortKey},
 };
 
-/// Routes by the start of their range.
+/// A node's cache of shard routes, indexed by start key.
 #[derive(Clone, Debug, Default)]
 pub struct RouteCache {
     routes: BTreeMap<SortKey, Arc<ShardRoute>>,
     starts: BTreeMap<ShardId, Vec<u8>>,
-    /// Shards whose leader is known from an answer only, and may have a later term than the route.
+    /// Shards whose leader was inferred from a response. Such a leader's term may be later than the route's.
     without_term: BTreeSet<ShardId>,
 }
 
 impl RouteCache {
-    /// The shard that holds `key`, as far as known.
+    /// Returns the cached route of the shard that contains `key`.
     pub fn find(&self, key: &[u8]) -> Option<&ShardRoute> {
         self.find_before(key).filter(|route| route.shard.range.contains(key))
     }
 
-    /// The shard before a key without a known shard. It had the key if it was split since.
+    /// Returns the last cached route that starts at or before `key`. If that shard does not contain the key, it may
+    /// have done so before a split.
     pub fn find_before(&self, key: &[u8]) -> Option<&ShardRoute> {
         self.share_before(key).map(Arc::as_ref)
     }
 
-    /// As [`Self::find_before`], for a request that keeps the route.
+    /// Looks up a route like [`Self::find_before`], but returns the `Arc` so that a request can keep it.
     pub(super) fn share_before(&self, key: &[u8]) -> Option<&Arc<ShardRoute>> {
         self.routes.range(..=SortKey::new(key)).next_back().map(|(_, route)| route)
     }
 
-    /// The keys of the shard that holds `key`; without one, the keys between the known shards.
+    /// Returns the range of the cached shard that contains `key`, or else the gap between cached shards that contains
+    /// it.
     pub(crate) fn around(&self, key: &[u8]) -> KeyRange {
         let before = self.find_before(key).map(|route| &route.shard.range);
         if let Some(range) = before.filter(|range| range.contains(key)) {
@@ -51,7 +53,7 @@ impl RouteCache {
         }
     }
 
-    /// The last known shard boundary in `range`, or else its start.
+    /// Returns the last known shard boundary in `range`, or the start of `range` if there is none.
     pub(super) fn last_boundary(&self, range: &KeyRange) -> Vec<u8> {
         let end = if range.end.is_empty() { Bound::Unbounded } else { Bound::Excluded(&range.end[..]) };
         let last = self.routes.range::<[u8], _>((Bound::Unbounded, end)).next_back().map(|(_, route)| route);
@@ -59,13 +61,13 @@ impl RouteCache {
         boundaries.filter(|boundary| range.contains(boundary)).max().unwrap_or(&range.start).clone()
     }
 
-    /// `range`, cut at all known boundaries.
+    /// Splits `range` at all known shard boundaries.
     pub(crate) fn cut(&self, range: &KeyRange) -> Vec<KeyRange> {
         let boundaries = self.rivals(range).flat_map(|route| [&route.shard.range.start, &route.shard.range.end]);
         range.cut(&boundaries.cloned().collect::<Vec<_>>())
     }
 
-    /// All routes, by range. Each names a leader only together with that leader's term.
+    /// Returns all routes in key order. A leader whose term is unknown is omitted.
     pub fn all(&self) -> Vec<ShardRoute> {
         let shown = |route: &Arc<ShardRoute>| {
             let leader = route.leader.filter(|_| !self.without_term.contains(&route.shard.id));
@@ -74,7 +76,7 @@ impl RouteCache {
         self.routes.values().map(shown).collect()
     }
 
-    /// The most losses of a majority that any shard has counted.
+    /// Returns the highest number of permanent quorum losses in any cached shard's epoch.
     pub fn losses_max(&self) -> u64 {
         self.routes.values().map(|route| route.shard.epoch.losses()).max().unwrap_or(0)
     }
@@ -91,7 +93,8 @@ impl RouteCache {
         before.into_iter().chain(from).map(|(_, route)| &**route).filter(|route| route.shard.range.overlaps(range))
     }
 
-    /// Takes over `route`, unless a newer one is known. True if the cache changed.
+    /// Inserts `route` and evicts the routes that it overlaps, unless one of them is newer. Returns whether the cache
+    /// changed.
     pub fn learn(&mut self, route: &ShardRoute) -> bool {
         if self.without_term.contains(&route.shard.id) && self.find(&route.shard.range.start) == Some(route) {
             self.without_term.remove(&route.shard.id);
@@ -114,12 +117,13 @@ impl RouteCache {
         true
     }
 
-    /// Whether the cache has this descriptor in this term, with or without its leader.
+    /// Returns whether the cache has the same shard descriptor and term as `route`, ignoring the leader.
     pub(super) fn has_term_of(&self, route: &ShardRoute) -> bool {
         self.find(&route.shard.range.start).is_some_and(|known| known.shard == route.shard && known.term == route.term)
     }
 
-    /// `replica` has answered as the leader of `shard`. The answer has no term, so it replaces no known leader.
+    /// Records that `replica` responded as the leader of `shard`. The response carries no term, so it never replaces a
+    /// known leader.
     pub(super) fn learn_leader(&mut self, shard: ShardId, replica: ReplicaId) {
         let route = self.starts.get(&shard).and_then(|start| self.routes.get_mut(&start[..]));
         if let Some(route) = route.filter(|route| route.leader.is_none()) {
@@ -129,7 +133,7 @@ impl RouteCache {
         }
     }
 
-    /// The leader of `shard` did not answer, or leads no more.
+    /// Clears the cached leader of `shard`, because it did not respond or is no longer the leader.
     pub fn forget_leader(&mut self, shard: ShardId) {
         let route = self.starts.get(&shard).and_then(|start| self.routes.get_mut(&start[..]));
         if let Some(route) = route {
@@ -137,7 +141,7 @@ impl RouteCache {
         }
     }
 
-    /// The shard has no replica where the route said.
+    /// Removes the route of `shard` from the cache.
     pub fn forget(&mut self, shard: ShardId) {
         self.without_term.remove(&shard);
         if let Some(start) = self.starts.remove(&shard) {
@@ -146,6 +150,8 @@ impl RouteCache {
     }
 }
 
+/// Returns whether the `known` route is newer than `new`, by epoch and then by term. In the same term, a route with a
+/// leader wins.
 fn knows_better(known: &ShardRoute, new: &ShardRoute) -> bool {
     let (ours, theirs) = (known.shard.epoch, new.shard.epoch);
     if ours.version != theirs.version {

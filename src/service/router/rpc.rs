@@ -1,4 +1,4 @@
-//! Calls to other nodes. Envelopes may be lost.
+//! Request-response calls to other nodes, over a network that may lose messages.
 
 use std::{
     collections::BTreeMap,
@@ -21,20 +21,20 @@ use crate::{
     wire::{Body, Request, Response},
 };
 
-/// The end of a call without an answer.
+/// Why a call got no response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CallError {
-    /// The request never left this node: it did not happen.
+    /// The request never left this node, so it had no effect.
     NotSent,
-    /// The request left, and no answer came: it may have happened.
+    /// The request was sent but no response arrived, so it may have taken effect.
     Lost,
 }
 
-/// A call of this node to itself. It does not use the network.
+/// A call from this node to itself, which bypasses the network.
 pub struct LocalCall {
-    /// The request.
+    /// The request to handle.
     pub request: Request,
-    /// The way back. If it is dropped without an answer, the outcome is unknown.
+    /// The channel for the response. If it is dropped unused, the caller sees an unknown outcome.
     pub reply: oneshot::Sender<Response>,
 }
 
@@ -42,7 +42,7 @@ type Answer = oneshot::Sender<Result<Response, CallError>>;
 
 type Condition = Box<dyn Fn() -> bool + Send + Sync>;
 
-/// A call without an answer.
+/// A call that is waiting for its response.
 struct Open {
     channel: Channel,
     address: String,
@@ -61,23 +61,23 @@ struct Pending {
     calls: BTreeMap<CallId, Open>,
 }
 
-/// Makes calls. Cheap to clone.
+/// Sends requests to other nodes and matches the responses to them. Cheap to clone.
 #[derive(Clone)]
 pub struct Rpc<E: Env> {
     pub(super) env: E,
     network: Restricted<E::Network>,
     own_address: String,
     local: mpsc::Sender<LocalCall>,
-    /// Whether calls to Prophet go to `local` too.
+    /// Decides whether calls to Prophet also go to `local` instead of the network.
     is_prophet_local: Arc<OnceLock<Condition>>,
     pending: Arc<Mutex<Pending>>,
     next: Arc<AtomicU64>,
-    /// In microseconds.
+    /// The typical round-trip time to the most distant peer, in microseconds.
     longest_round_trip: Arc<AtomicU64>,
 }
 
-/// A call whose caller waits. When the caller stops waiting, a request that is still here is not sent any more: a
-/// connection that comes back much later would deliver it after requests that the caller has made since.
+/// Cancels a pending call on drop, and withdraws its request if that is still queued on this node. Otherwise a
+/// connection that recovers much later would deliver the request after newer ones from the same caller.
 struct Waiting<'a, E: Env> {
     rpc: &'a Rpc<E>,
     channel: Channel,
@@ -86,7 +86,8 @@ struct Waiting<'a, E: Env> {
 }
 
 impl<E: Env> Waiting<'_, E> {
-    /// Ends the call, if it had no answer yet.
+    /// Cancels the call if it is still pending. Returns `NotSent` if its request could be withdrawn, and `Lost`
+    /// otherwise.
     fn give_up(&self) -> CallError {
         let was_waiting = self.rpc.lock().calls.remove(&self.call).is_some();
         if was_waiting && self.rpc.network.withdraw(self.channel, self.address, self.call) {
@@ -104,14 +105,14 @@ impl<E: Env> Drop for Waiting<'_, E> {
 }
 
 impl<E: Env> Rpc<E> {
-    /// `own_address` is this node's client address. Calls to it go to `local`.
+    /// Creates an RPC client. Calls to `own_address`, this node's client address, go to `local` instead of the network.
     pub fn new(env: E, network: Restricted<E::Network>, own_address: String, local: mpsc::Sender<LocalCall>) -> Rpc<E> {
         let (pending, next) = (Arc::default(), Arc::new(AtomicU64::new(1)));
         let (is_prophet_local, longest_round_trip) = Default::default();
         Rpc { env, network, own_address, local, is_prophet_local, pending, next, longest_round_trip }
     }
 
-    /// Sends calls to Prophet to this node's own member, without the network, whenever `condition` holds.
+    /// Routes calls for Prophet to this node's own member, bypassing the network, whenever `condition` returns true.
     pub(crate) fn call_prophet_locally_while(&self, condition: impl Fn() -> bool + Send + Sync + 'static) {
         assert!(self.is_prophet_local.set(Box::new(condition)).is_ok(), "the condition is set once");
     }
@@ -124,17 +125,17 @@ impl<E: Env> Rpc<E> {
         }
     }
 
-    /// The node's own client address.
+    /// Returns this node's client address.
     pub fn own_address(&self) -> &str {
         &self.own_address
     }
 
-    /// Whether this is the node's own client address.
+    /// Returns whether `address` is this node's client address.
     pub fn is_own(&self, address: &str) -> bool {
         address == self.own_address
     }
 
-    /// Calls the node at `address`, and waits for up to `patience`.
+    /// Sends `request` to the node at `address`, and waits up to `patience` for the response.
     pub async fn call(
         &self,
         channel: Channel,
@@ -150,7 +151,7 @@ impl<E: Env> Rpc<E> {
         answer
     }
 
-    /// As [`Self::call`], and waits until `end` resolves.
+    /// Makes a call like [`Self::call`], but times out when `end` resolves.
     pub(super) async fn call_until(
         &self,
         channel: Channel,
@@ -170,7 +171,7 @@ impl<E: Env> Rpc<E> {
             };
         }
         let allowed = self.network.allowed();
-        // A third node without an allow-list would forward to any address.
+        // Check the final destination too, because a relay without an allow-list would forward to any address.
         let is_detour_barred = matches!(&request, Request::Forward(forward) if !allowed.allows(&forward.address));
         if !allowed.allows(address) || is_detour_barred {
             return Err(CallError::NotSent);
@@ -187,27 +188,28 @@ impl<E: Env> Rpc<E> {
         }
     }
 
-    /// The time to wait for an answer that takes up to `usual` between near nodes. It may need two round trips.
+    /// Extends the timeout `usual`, which assumes nearby nodes, by two round trips to the most distant peer.
     pub(crate) fn patience(&self, usual: Duration) -> Duration {
         usual + 2 * Duration::from_micros(self.longest_round_trip.load(Ordering::Relaxed))
     }
 
-    /// The typical round trip to the most distant peer was measured.
+    /// Sets the typical round-trip time to the most distant peer, by which timeouts are extended.
     pub(super) fn set_longest_round_trip(&self, time: Duration) {
         self.longest_round_trip.store(time.as_micros() as u64, Ordering::Relaxed);
     }
 
-    /// The addresses that this node cannot reach.
+    /// Returns the addresses that this node cannot reach, each with the cause.
     pub fn failures(&self) -> Vec<LinkFailure> {
         self.network.failures()
     }
 
-    /// The number of calls on `channel` that wait for an answer.
+    /// Returns the number of calls on `channel` that are waiting for a response.
     pub fn pending(&self, channel: Channel) -> usize {
         self.lock().calls.values().filter(|open| open.channel == channel).count()
     }
 
-    /// An answer arrived. It counts only over the connection of its request, because others can guess the call.
+    /// Completes `call` with `response`. The response is ignored unless it came over the request's connection, because
+    /// other nodes could guess the call id.
     pub fn answered(&self, via: &Via, call: CallId, response: Response) {
         let Via::Dialled { channel, address } = via else { return };
         let was_asked = self.lock().calls.get(&call).is_some_and(|open| open.goes_to(*channel, address));
@@ -216,13 +218,13 @@ impl<E: Env> Rpc<E> {
         }
     }
 
-    /// The network could not send the request.
+    /// Fails `call` with [`CallError::NotSent`], because the network could not send its request.
     pub fn dropped(&self, call: CallId) {
         self.finish(call, Err(CallError::NotSent));
     }
 
-    /// A connection broke, so the answers to its calls will not come. A write that it has not carried was made while
-    /// that event was on its way, and must not end with an unknown outcome.
+    /// Fails the pending calls to `address` after their connection broke. A write that is not among the connection's
+    /// sent `writes` stays pending: it was issued after the break, and must not get an unknown outcome.
     pub fn lost(&self, channel: Channel, address: &str, writes: &SentWrites) {
         for call in self.calls_to(channel, address) {
             let is_write = self.lock().calls.get(&call).is_some_and(|open| open.is_write);
@@ -232,13 +234,14 @@ impl<E: Env> Rpc<E> {
         }
     }
 
-    /// Ends the calls that still wait for a connection to `address`, so that their callers can take another way.
+    /// Fails the calls that are still waiting for a connection to `address`, so that their callers can retry through a
+    /// relay.
     pub(super) fn recall(&self, channel: Channel, address: &str) {
         let calls = self.calls_to(channel, address).into_iter();
         calls.filter(|call| self.network.withdraw(channel, address, *call)).for_each(|call| self.dropped(call));
     }
 
-    /// The reason why no connection to `address` can be opened, if the network knows one.
+    /// Returns why no connection to `address` can be opened, if the network has recorded a failure.
     pub(super) fn why_unreachable(&self, channel: Channel, address: &str) -> Option<String> {
         let mut failures = self.network.failures().into_iter();
         failures.find(|failure| failure.channel == channel && failure.address == address).map(|failure| failure.why)
@@ -288,7 +291,7 @@ mod tests {
         Rpc::new(env, Restricted::new(network), "own:1".into(), mpsc::channel(1).0)
     }
 
-    /// The second write has found the queue closed, and the report of that comes after the end of the connection.
+    /// The second write finds the send queue closed, which is reported only after the broken connection.
     #[tokio::test]
     async fn a_broken_connection_leaves_only_its_own_writes_unknown() {
         let (rpc, channel, timeout) = (rpc().await, Channel::Client, Duration::from_secs(10));
@@ -301,7 +304,7 @@ mod tests {
         assert_eq!(join3(write(), write(), events).await, (Err(CallError::Lost), Err(CallError::NotSent), ()));
     }
 
-    /// An answer of Prophet or of another store can end a node.
+    /// Responses must not be forgeable, because a response from Prophet or another store can make a node exit.
     #[tokio::test]
     async fn only_the_node_that_was_asked_answers() {
         let (rpc, channel) = (rpc().await, Channel::Prophet);

@@ -1,4 +1,4 @@
-//! Scans across shards: rows, keys alone, or their count. Each shard's part of a page is linearizable.
+//! Scans across shards, for rows, keys only, or a key count. The rows from each single shard are read linearizably.
 
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -15,20 +15,21 @@ use crate::{
     wire::{Found, Op, RangeAnswer, RangeOp, ScanDetail, Span},
 };
 
-/// Keys that one request to a store counts, so that a count takes turns with other scans.
+/// Maximum number of keys that a store counts per request, so that a long count does not block other scans.
 const COUNT_PAGE_KEYS: u64 = 10_000;
 
-/// Bytes of keys and values in a store's answer to a list or a poll, about.
+/// Approximate limit on the key and value bytes in a store's response to a list or a watch poll.
 pub(crate) const LIST_BYTES: Threshold<usize> = threshold!("watch-page-bytes", 128 << 10);
 
-/// A page of a scan.
+/// One page of scan results, possibly from several shards.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Scanned {
-    /// Keys with their values, in the order of the scan. A scan for keys has empty values, and a count has no rows.
+    /// The keys and values, in scan order. A keys-only scan has empty values, and a count has no rows.
     pub rows: Vec<(Bytes, Bytes)>,
-    /// The number of its keys.
+    /// The number of keys in the page.
     pub count: u64,
-    /// The start of the next page, if there may be one. In a descending scan it is the end of that page.
+    /// Where the next page begins, or `None` if the scan is complete. In a descending scan, this is the end key of the
+    /// next page's range.
     pub next: Option<Bytes>,
 }
 
@@ -37,7 +38,7 @@ impl Scanned {
         Scanned { count: rows.len() as u64, rows, next }
     }
 
-    /// Bytes of its keys and values.
+    /// Returns the total size of the page's keys and values, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         bytes_of(&self.rows)
     }
@@ -46,12 +47,12 @@ impl Scanned {
 /// A page of rows with their versions.
 pub(crate) struct Listed {
     pub rows: Vec<(Bytes, Found)>,
-    /// The keys that it stands for, and the revision of its view.
+    /// The key range that the page covers, and the revision at which it was read.
     pub span: Span,
 }
 
 impl<E: Env> Router<E> {
-    /// The first rows of `range`, from one shard.
+    /// Lists the first rows of `range` with their versions, from a single shard.
     pub(crate) async fn list(&self, range: &KeyRange, rows_max: u32) -> Result<Listed, Error> {
         let op = RangeOp::List { range: range.clone(), rows_max, bytes_max: LIST_BYTES.get() as u32 };
         let Answer::Range(RangeAnswer::Listed { rows, next, revision }) = self.send(op.into()).await? else {
@@ -61,14 +62,13 @@ impl<E: Env> Router<E> {
         Ok(Listed { rows, span: Span { range: KeyRange { start: range.start.clone(), end }, revision } })
     }
 
-    /// The rows from `range.start` on, from as many shards as it takes: at most `rows_max` rows and about `bytes_max`
-    /// bytes.
+    /// Scans `range` in ascending order across shards, returning at most `rows_max` rows and about `bytes_max` bytes.
     pub(crate) async fn rows(&self, range: KeyRange, rows_max: usize, bytes_max: usize) -> Result<Scanned, Error> {
         self.scan_for(Origin::default(), range, rows_max, bytes_max, ScanDetail::Values).await
     }
 
-    /// As [`Self::rows`], taking turns with other origins. A count ends after `rows_max` keys, and `bytes_max` limits
-    /// only the keys that a store looks at for one request.
+    /// Scans `range` in ascending order on behalf of `origin`, returning rows, keys or a count according to `detail`. A
+    /// count stops after `rows_max` keys, and `bytes_max` then limits only the keys that a store examines per request.
     pub(crate) async fn scan_for(
         &self,
         origin: Origin,
@@ -86,7 +86,7 @@ impl<E: Env> Router<E> {
         join_pages(vec![range], Order::Ascending, rows_max, bytes_max, page).await
     }
 
-    /// As [`Self::scan_for`] for rows or keys, from the end of `range` backwards.
+    /// Scans rows or keys like [`Self::scan_for`], but in descending order from the end of `range`.
     pub(crate) async fn scan_reverse(
         &self,
         origin: Origin,
@@ -102,7 +102,8 @@ impl<E: Env> Router<E> {
         join_pages(vec![range], Order::Descending, rows_max, bytes_max, page).await
     }
 
-    /// The bytes that one replica of each shard stores in `range`, which has an end. No value is read.
+    /// Returns the bytes stored in `range`, counting one replica per shard and reading no values. The range must have
+    /// an end key.
     pub(crate) async fn size(&self, KeyRange { start, end }: KeyRange) -> Result<u64, Error> {
         let (mut bytes, mut next) = (0, Some(Bytes::from(start)));
         while let Some(start) = next.filter(|start| **start < *end) {
@@ -136,7 +137,7 @@ impl<E: Env> Router<E> {
         Ok(Scanned { rows: Vec::new(), count: keys, next })
     }
 
-    /// One page of one shard.
+    /// Reads one ascending page from the first shard of `range`.
     pub(crate) async fn page(
         &self,
         origin: Origin,
@@ -158,7 +159,7 @@ impl<E: Env> Router<E> {
         }
     }
 
-    /// One descending page of the last shard of `range`.
+    /// Reads one descending page from the last shard of `range`.
     pub(crate) async fn last_page(
         &self,
         origin: Origin,
@@ -173,11 +174,11 @@ impl<E: Env> Router<E> {
     }
 }
 
-/// Collects the first rows of ascending ranges in an order, from as many pages as it takes: at most `rows_max` rows
-/// and about `bytes_max` bytes.
+/// Concatenates per-shard pages into one scan result of at most `rows_max` rows and about `bytes_max` bytes. The ranges
+/// are given in ascending order, and are read in the order of the scan.
 pub(crate) struct PageJoin {
     ranges: std::vec::IntoIter<KeyRange>,
-    /// The keys of the present range that are not read yet.
+    /// The unread part of the current range.
     rest: Option<KeyRange>,
     order: Order,
     rows_max: usize,
@@ -193,33 +194,36 @@ impl PageJoin {
         PageJoin { ranges, rest, order, rows_max, bytes_max, rows: Vec::new(), bytes: 0 }
     }
 
-    /// The range, the rows and the bytes for the next page. `None` if there is enough, or nothing is left.
+    /// Returns the range, row limit and byte limit for the next page, or `None` if the result is full or all ranges are
+    /// read.
     pub fn wanted(&self) -> Option<(KeyRange, u32, u32)> {
         let asked = self.rest.clone().filter(|_| self.rows.len() < self.rows_max && self.bytes < self.bytes_max)?;
         planted!(ScanPastEnd if !self.rows.is_empty() && self.order == Order::Ascending, let asked = KeyRange { end: Vec::new(), ..asked });
-        // With a few bytes left a page would hardly get past the rows of deleted keys.
+        // Keep a minimum byte limit. With only a few bytes, a page would barely get past the rows of deleted keys.
         let bytes_left = (self.bytes_max - self.bytes).max(self.bytes_max / 16);
         let limit = |left: usize| u32::try_from(left).unwrap_or(u32::MAX);
         Some((asked, limit(self.rows_max - self.rows.len()), limit(bytes_left)))
     }
 
-    /// Adds the page that was wanted, with the position of the next one.
+    /// Appends the page that [`Self::wanted`] described. `next` is the position of the following page.
     pub fn push(&mut self, rows: Vec<(Bytes, Bytes)>, next: Option<&[u8]>) {
         self.bytes += bytes_of(&rows);
         self.rows.extend(rows);
-        // A store names the end of the range after a page that has passed a lock, and so is not of one moment.
+        // `next` may equal the end of the range: a store reports that for a page that continued past a lock and is
+        // therefore not atomic.
         let rest = self.rest.take().zip(next).and_then(|(range, next)| self.order.rest(range, next));
         self.rest = rest.or_else(|| self.order.next(&mut self.ranges));
     }
 
-    /// The number of rows so far, and the bytes of their keys and values.
+    /// Returns the number of rows collected so far, and the total bytes of their keys and values.
     pub fn size(&self) -> (usize, usize) {
         (self.rows.len(), self.bytes)
     }
 
     pub fn finish(self) -> Scanned {
         let next = self.rest.map(|rest| match (self.order, self.rows.last()) {
-            // An end is excluded, so the last key will do. Unlike a store's position it is easy to type.
+            // An end key is exclusive, so the last returned key works as the position. Unlike a store's position, it is
+            // easy for a user to type.
             (Order::Descending, Some((last, _))) => last.clone(),
             _ => Bytes::copy_from_slice(self.order.beginning(&rest)),
         });
@@ -227,12 +231,13 @@ impl PageJoin {
     }
 }
 
-/// Bytes of the keys and values of `rows`.
+/// Returns the total size of the keys and values in `rows`, in bytes.
 pub(crate) fn bytes_of(rows: &[(Bytes, Bytes)]) -> usize {
     rows.iter().map(|(key, value)| key.len() + value.len()).sum()
 }
 
-/// Fills a [`PageJoin`]. `page` reads a range within such limits, and gives its rows and the position of the next page.
+/// Reads pages until a [`PageJoin`] is full, and returns the result. `page` takes a range, a row limit and a byte
+/// limit, and returns the rows and the position of the next page.
 pub(crate) async fn join_pages<F: Future<Output = Result<(Vec<(Bytes, Bytes)>, Option<Bytes>), Error>>>(
     ranges: Vec<KeyRange>,
     order: Order,

@@ -1,6 +1,6 @@
-//! Stores that do not answer. A write to a frozen store uses up its deadline and ends with an unknown outcome, whereas
-//! a ping can be given up. So a store that has not answered lately is pinged before it gets a write, and one that is
-//! [unresponsive](super::pings) before it gets any request.
+//! Keeps requests away from stores that do not respond. A write to a frozen store waits until its deadline and has an
+//! unknown outcome, whereas a ping can safely be abandoned. So a store that has not responded recently is pinged before
+//! each write, and an [unresponsive](super::pings) store before any request.
 
 use std::{collections::BTreeMap, pin::pin, time::Duration};
 
@@ -20,33 +20,33 @@ use crate::{
     wire::{Forwarded, Op, Request, Response},
 };
 
-/// An answer is noted only if the last one is older than this, which saves most requests a lock.
+/// Minimum interval between updates of a store's last response time, which spares most requests a mutex.
 const NOTED_EVERY: Duration = Duration::from_secs(1);
-/// A store is pinged before a write if its last answer is older than this.
+/// How long after its last response a store still receives writes without being pinged first.
 const TRUSTED_FOR: Duration = Duration::from_secs(5);
 
-/// The time of the last answer of each store.
+/// The time of each store's last response.
 #[derive(Default)]
 pub(super) struct Answers(BTreeMap<StoreId, Instant>);
 
-/// The time since a store answered this node.
+/// How recently a store responded to this node.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Heard {
     JustNow,
     Lately,
     LongAgo,
-    /// Pings show it to be silent or stalled.
+    /// Pings show that the store is unreachable or stalled.
     Unresponsive,
 }
 
 impl Heard {
-    /// Whether the store must answer a ping before it gets `op`.
+    /// Returns whether the store must respond to a ping before `op` is sent to it.
     #[inline]
     pub fn needs_ping(self, op: &Op) -> bool {
         match self {
             Heard::JustNow | Heard::Lately => false,
             Heard::LongAgo => !op.is_read(),
-            // No other store has the pages of an export.
+            // Skip the ping for a later page of an export, because no other store can serve it.
             Heard::Unresponsive => op.holder().is_none(),
         }
     }
@@ -67,7 +67,8 @@ impl Answers {
 }
 
 impl State {
-    /// A try with `route` has failed at `store`. Another request may have found the new leader meanwhile.
+    /// Clears the shard's cached leader after a failed attempt, but only if it is still on `store`. Another request may
+    /// have found the new leader in the meantime.
     pub(super) fn forget_leader_on(&mut self, route: &ShardRoute, store: StoreId) {
         let leader = self.cache.find(&route.shard.range.start).and_then(|known| known.leader);
         if leader.is_some_and(|leader| leader.store == store) {
@@ -75,7 +76,7 @@ impl State {
         }
     }
 
-    /// `store` has kept a request waiting in vain. It is asked last, and pinged before it gets a write.
+    /// Records that a request to `store` timed out. The store is then tried last, and is pinged before the next write.
     pub(super) fn distrust(&mut self, store: StoreId, now: Instant) {
         self.rotation.avoid(store, now);
         self.answers.0.remove(&store);
@@ -83,15 +84,16 @@ impl State {
 }
 
 impl<E: Env> Router<E> {
-    /// The part of `left` that remains for `op` after a ping; `None` if `store` is stalled, or does not answer at
-    /// `address` before another one leads.
+    /// Pings `store` at `address` before `op` is sent, and returns how much of `left` remains. Returns `None` if the
+    /// store is stalled, or if the ping times out or another store becomes leader first.
     pub(super) async fn ping(&self, op: &Op, store: StoreId, address: &str, left: Duration) -> Option<Duration> {
         if self.rpc.is_own(address) {
             return (!self.is_stalled(self.env.now())).then_some(left);
         }
         let until = self.env.now() + left;
         let patience = self.rpc.patience(self.read_timeout(left / 2)).min(left / 2);
-        // Followers name a frozen leader until they have elected the next one, so this may be the second ping to it.
+        // Abandon the ping as soon as another store leads. Followers keep redirecting to a frozen leader until they
+        // elect a new one, so this may already be the second ping to it.
         let by_successor = async {
             if !self.is_unresponsive(store) {
                 self.env.sleep(self.rpc.patience(SEARCH_AFTER)).await;
@@ -105,7 +107,8 @@ impl<E: Env> Router<E> {
         (answer == Ok(Response::Pong)).then(|| until.since(self.env.now()))
     }
 
-    /// Sends `request` once to the store at `address`. It waits for less than `timeout` if that store is unresponsive.
+    /// Sends `request` once to the store at `address`. Fails before `timeout` if pings show that the store is
+    /// unresponsive.
     pub(crate) async fn call_while_responsive(
         &self,
         address: &str,
@@ -113,7 +116,7 @@ impl<E: Env> Router<E> {
         timeout: Duration,
     ) -> Result<Response, CallError> {
         let until_unresponsive = async {
-            // The pings may be older than the store's return.
+            // Wait first, because the ping results may predate the store's recovery.
             self.env.sleep(self.rpc.patience(SEARCH_AFTER)).await;
             while !self.is_unresponsive_at(address) {
                 self.env.sleep(INTERVAL).await;
@@ -124,7 +127,8 @@ impl<E: Env> Router<E> {
         select(pin!(call), pin!(until_unresponsive)).await.factor_first().0
     }
 
-    /// `store` did not answer, so the next try goes to another replica. Gives the reason in words.
+    /// Records that `store` did not respond, so that the next attempt goes to another replica. Returns the error for
+    /// this attempt.
     pub(super) fn no_answer(&self, route: &ShardRoute, store: StoreId) -> Error {
         let mut state = lock(&self.state);
         state.forget_leader_on(route, store);
@@ -132,7 +136,8 @@ impl<E: Env> Router<E> {
         unavailable(format!("no answer from {store}"))
     }
 
-    /// The end of a request whose time is over. It names the replicas that cannot be reached, each with the cause.
+    /// Builds the error for a request that exceeded its deadline. The message lists each unreachable replica with the
+    /// cause.
     pub(super) fn too_late(&self, op: &Op, last: Option<&Error>) -> Error {
         let cause = last.map_or(Cause::Unavailable, Error::cause);
         let why = last.map_or_else(|| "no route to the key's shard is known yet".into(), Error::to_string);

@@ -1,4 +1,4 @@
-//! Logs slow requests, with where their time went: pauses between tries, or the last try.
+//! Logs slow requests, showing whether the time went into retries or into the last attempt.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -15,30 +15,31 @@ use crate::{
     wire::{Op, SlowTries},
 };
 
-/// The least time between two lines. Under overload all requests are slow.
+/// Minimum interval between two log lines. Under overload, every request is slow.
 const EVERY: Duration = Duration::from_secs(1);
 
-/// Slow requests whose tries are kept until their caller asks.
+/// Number of recent slow requests whose attempt summaries are kept for [`Router::slow_tries`].
 const LATEST_MAX: usize = 64;
 
-/// The tries of a request so far.
+/// The retry state of one request.
 pub(super) struct Tries {
     pub attempts: Attempts,
     pub began: Instant,
-    /// The beginning of the last try.
+    /// When the last attempt started.
     pub last_try: Instant,
     pub count: u32,
-    /// The reason why the try before was not the last.
+    /// The error that caused the last retry.
     pub why: Option<Error>,
     pub origin: Origin,
-    /// See [`crate::wire::DataRequest::is_local`].
+    /// Whether this is a local read; see [`crate::wire::DataRequest::is_local`].
     pub is_local: bool,
-    /// The store at which the first of the earlier tries still waits.
+    /// For a hedged read, the store at which the original attempt is still in flight.
     pub waits_at: Option<StoreId>,
-    /// The earlier tries that still wait for their answer.
+    /// For a hedged read, the number of earlier attempts that are still in flight.
     pub beside: u8,
-    /// The time for which the last try has waited for its admission, and its store.
+    /// How long the last attempt waited in the admission queue.
     pub queued: Duration,
+    /// The store that the last attempt was sent to.
     pub store: StoreId,
 }
 
@@ -60,7 +61,8 @@ impl Tries {
         }
     }
 
-    /// The tries that run beside the last one, which is late for this reason.
+    /// Returns the retry state for hedged attempts, which run in parallel with the current one. `why` describes its
+    /// delay.
     pub fn beside(&self, why: Error) -> Tries {
         Tries { count: self.count + 1, why: Some(why), is_local: false, beside: self.beside + 1, ..*self }
     }
@@ -75,17 +77,19 @@ impl Tries {
     }
 }
 
-/// Slow requests that have no line of their own.
+/// The state of the slow request log: its rate limit and the most recent slow requests.
 #[derive(Default)]
 pub(super) struct Unlogged {
+    /// The earliest time at which the next line may be logged.
     next: Instant,
+    /// The number of slow requests since the last line that were not logged.
     count: u64,
-    /// The latest slow requests, each with the hash of its key and its end.
+    /// The most recent slow requests, newest first: key hash, finish time and attempt summary.
     latest: VecDeque<(u64, Instant, SlowTries)>,
 }
 
 impl<E: Env> Router<E> {
-    /// The tries of the latest slow request for `key`, if it has ended after `since`.
+    /// Returns the attempt summary of the latest slow request for `key`, if it finished at `since` or later.
     pub(crate) fn slow_tries(&self, key: &[u8], since: Instant) -> Option<SlowTries> {
         let (hash, state) = (xxh3_64(key), lock(&self.state));
         let found = state.unlogged.latest.iter().find(|(own, ended, _)| *own == hash && *ended >= since);

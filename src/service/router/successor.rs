@@ -1,5 +1,6 @@
-//! Leaves a leader that was replaced while it had a request. A leader that is paused, or whose disk hangs, neither
-//! answers nor breaks its connections. The request would use up its deadline there, although the new leader could answer.
+//! Detects that a leader was replaced while a request to it was in flight. A leader that is paused, or whose disk
+//! hangs, neither responds nor closes its connections. The request would wait there until its deadline, although the
+//! new leader could serve it.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -11,14 +12,15 @@ use crate::{
     wire::{DataReply, DataRequest, Forwarded, Op, RangeOp, Response},
 };
 
-/// A request that takes longer begins to look for another leader.
+/// How long a request waits for a response before it starts looking for a new leader.
 pub(super) const SEARCH_AFTER: Duration = Duration::from_millis(300);
-/// It looks at the routes at this interval, and a node asks the replicas of a shard no more often.
+/// Interval at which a waiting request checks for a new leader. Also the minimum time between a node's leader queries
+/// for one shard.
 pub(super) const INTERVAL: Duration = Duration::from_millis(50);
-/// The time for a replica to name its leader.
+/// Timeout for a replica's response to a leader query.
 const TIMEOUT: Duration = Duration::from_millis(400);
 
-/// The shards whose replicas were asked for their leader within [`INTERVAL`].
+/// Rate limiter for leader queries: the time of each shard's last query, kept for [`INTERVAL`].
 #[derive(Default)]
 pub(super) struct Searches(BTreeMap<ShardId, Instant>);
 
@@ -35,13 +37,15 @@ impl Searches {
 }
 
 impl State {
-    /// Whether a replica on this node reports the new leaders of this shard. The route may be older than its removal.
+    /// Returns whether this node has a replica of the shard, which would report a new leader. The route alone is not
+    /// enough, because it may predate the replica's removal.
     fn has_replica_of(&self, route: &ShardRoute) -> bool {
         route.shard.peer_on(self.store).is_some() && self.local.contains_key(&route.shard.id)
     }
 }
 
-/// Whether the next leader can tell the outcome of this request. For any other write a late answer is the only hope.
+/// Returns whether a new leader can determine the outcome of the write `op`. For any other write, only a late response
+/// from the old leader can.
 pub(super) fn can_answer(op: &Op) -> bool {
     match op {
         Op::Txn(step) => op.may_repeat() || step.is_swap(),
@@ -51,12 +55,13 @@ pub(super) fn can_answer(op: &Op) -> bool {
 }
 
 impl<E: Env> Router<E> {
-    /// Returns when a store other than `old` is known to lead the shard of `key`.
+    /// Waits until a store other than `old` is known to lead the shard of `key`.
     pub(super) async fn await_successor(&self, key: &[u8], old: StoreId) {
         let leader = || {
             let state = lock(&self.state);
             let route = state.cache.find(key)?;
-            // A late refusal may have made the cache forget the leader, which this node's replica reports only once.
+            // Fall back to the local replica's route. A late refusal may have cleared the cached leader, and the
+            // replica reports a new leader only once.
             let local = state.local.get(&route.shard.id).filter(|local| local.term >= route.term);
             route.leader.or(local.and_then(|local| local.leader))
         };
@@ -69,18 +74,20 @@ impl<E: Env> Router<E> {
         }
     }
 
-    /// A read in the shard of `key` that waits for no lock, and that only a leader with a majority answers.
+    /// Builds a read of the shard of `key` that waits for no lock, and that only a leader with a quorum can serve.
     pub(crate) fn read_for_leader(&self, key: &[u8]) -> Op {
         RangeOp::List { range: KeyRange::of_key(key), rows_max: 0, bytes_max: 0 }.into()
     }
 
-    /// Sends a read to another replica, which either leads or names its leader. Prophet would learn of it too late.
+    /// Sends a read to a replica that is not on `old`, which either serves it as leader or redirects to the leader.
+    /// Prophet would learn of the new leader too late.
     async fn ask_for_leader(&self, key: &[u8], old: StoreId, turn: usize) -> Option<()> {
         let route = {
             let mut state = lock(&self.state);
             let route = state.cache.share_before(key)?.clone();
             let now = self.env.now();
-            // A replica that was removed may not know it yet, and then hears of no leader either.
+            // Do not always rely on the local replica: it may have been removed without knowing it, and then never
+            // learns of a new leader.
             let is_needed =
                 !state.has_replica_of(&route) || self.is_stalled(now) || self.seems_unresponsive(&state, old, now);
             (is_needed && state.searches.may_ask(route.shard.id, now)).then_some(route)?
