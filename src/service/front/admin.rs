@@ -1,4 +1,4 @@
-//! The commands of a caller with the role admin. Each one that changes the cluster is logged and put on the timeline.
+//! Commands for callers with the admin role. Each command that changes the cluster is logged and added to the timeline.
 
 use std::ops::Deref;
 
@@ -14,7 +14,7 @@ use crate::{
     wire::{AdminRequest, DiskReport, DiskRequest, Op, ProphetRequest, StoreInfo},
 };
 
-/// A caller that may change the cluster.
+/// A gateway whose caller has the admin role, and so may change the cluster.
 pub(crate) struct Admin<E: Env>(Viewer<E>);
 
 impl<E: Env> Deref for Admin<E> {
@@ -26,13 +26,13 @@ impl<E: Env> Deref for Admin<E> {
 }
 
 impl<E: Env> Admin<E> {
-    /// Refuses a caller without the role.
+    /// Wraps `front`, or fails if its caller lacks the admin role.
     pub fn new(front: Front<E>) -> Result<Admin<E>, Error> {
         front.caller.demand(Role::Admin)?;
         Ok(Admin(Viewer::new(front)?))
     }
 
-    /// Makes `key` the first one of a new shard. A boundary that is not pinned may be merged away.
+    /// Splits a shard so that `key` starts a new one. Unless `pins` is set, a later merge may remove the boundary.
     pub async fn split(&self, key: Bytes, pins: bool) -> Result<(), Error> {
         let words = format!("split at {:?}", String::from_utf8_lossy(&key));
         let split = self.execute(Op::Split { key, pins });
@@ -49,16 +49,19 @@ impl<E: Env> Admin<E> {
         self.audit_retried(&words, &words, self.measured("merge", self.router.merge(key))).await
     }
 
-    /// Success says that the command is decided, and begins.
+    /// Submits an administrative command to Prophet. Success means that Prophet has accepted the command, not that it
+    /// has finished.
     pub async fn operate(&self, request: AdminRequest) -> Result<(), Error> {
-        // A new cluster waits for its members before it takes writes, and would wait for a removed one for ever.
+        // A new cluster accepts writes only once all its members have joined. Removing a member before then would make
+        // it wait forever.
         let waits = matches!(request, AdminRequest::RemoveMember(_));
         planted!(RemoveMemberEarly, let waits = false);
         if waits {
             self.router.demand_writable()?;
         }
         let command = self.router.command_prophet(ProphetRequest::Admin(request));
-        // `ctl recover` gives all its stores up again if one is refused.
+        // `ctl recover` repeats the request for all its stores if one is refused, so even a successful request may
+        // recur.
         if matches!(request, AdminRequest::GiveUp(_)) {
             self.audit_repeated(&request, &in_words(request));
             return command.await;
@@ -70,19 +73,21 @@ impl<E: Env> Admin<E> {
         let words = format!("set {key} to {value}");
         let command = self.router.command_prophet(ProphetRequest::SetSetting { key, value });
         self.audit_retried(&words, &words, command).await?;
-        // This node keeps the change for a recovery of Prophet.
+        // Refresh this node's copy of the policy, so that the change survives a recovery of Prophet.
         self.access.stale.notify_one();
         Ok(())
     }
 
-    /// If Prophet has lost its majority with the nodes of these names, a member that is left goes on alone.
+    /// Recovers Prophet if it lost its quorum with the nodes named in `lost`. One surviving member then continues
+    /// alone.
     pub async fn recover_prophet(&self, lost: &[String], stores: Option<&[StoreId]>) -> Result<(), Error> {
         let words = format!("recover Prophet without {lost:?}");
         self.audit_repeated(&words, &words);
         self.recovery.recover_prophet(lost, stores).await
     }
 
-    /// Lets the restore `name` go on `without` some stores, or in spite of its losses.
+    /// Lets the pending restore `name` proceed `without` the given stores, or despite data loss if `accepts_loss` is
+    /// set.
     pub fn confirm_restore(&self, name: &str, without: &[String], accepts_loss: bool) -> Result<(), Error> {
         let loss = if accepts_loss { ", and accept its losses" } else { "" };
         let words = format!("go on with the restore {name:?} without {without:?}{loss}");
@@ -93,14 +98,15 @@ impl<E: Env> Admin<E> {
         }
     }
 
-    /// Ends the hold of an upgrade on all nodes.
+    /// Releases the upgrade hold on all nodes, so that the cluster version can rise.
     pub fn finish_upgrade(&self) {
         let words = "finish the upgrade";
         self.audit_repeated(&words, words);
         self.status.upgrade.finish();
     }
 
-    /// Lets all stores read their data, or with `deletes_lost` delete the keys whose values are lost.
+    /// Makes all stores verify their data or, with `deletes_lost`, delete the keys whose values are lost. Returns each
+    /// store's disk report.
     pub async fn verify(&self, deletes_lost: bool) -> Vec<(StoreInfo, Option<DiskReport>)> {
         let (request, action) = match deletes_lost {
             true => (DiskRequest::Discard, "delete the keys with lost values"),

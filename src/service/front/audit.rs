@@ -1,5 +1,5 @@
-//! Logs the commands of administrators and the deletions of ranges, and puts them on the timeline. The log has each
-//! request, and the timeline one event for all requests of a command.
+//! The audit trail: records administrators' commands and range deletions in the log and on the console's timeline. The
+//! log has a line for each request, and the timeline a single event for all requests of one command.
 
 use std::fmt::Debug;
 
@@ -13,22 +13,24 @@ use crate::{
 };
 
 impl<E: Env> Front<E> {
-    /// A command that is one request.
+    /// Audits a command that consists of a single request.
     pub(super) fn audit(&self, command: &dyn Debug) {
         let text = format!("{command:?}");
-        // Most commands are strings, whose `Debug` adds quotes and escapes as JSON does.
+        // Most commands are strings. Parsing their `Debug` output as JSON removes its quotes and escapes.
         let words = serde_json::from_str::<String>(&text).unwrap_or(text);
         self.metrics.telemetry.event(self.env.now(), EventKind::Command, self.asks_to(&words));
         self.log_command(command);
     }
 
-    /// A request that a tool sends many times for one command, also after a success. The timeline has its `words`.
+    /// Audits a request that a tool sends many times for one command, even after a success. The timeline gets a single
+    /// event, with the description `words`.
     pub(super) fn audit_repeated(&self, command: &dyn Debug, words: &str) {
         self.metrics.telemetry.open_command(self.env.now(), &self.asks_to(words));
         self.log_command(command);
     }
 
-    /// Does a `request` that a tool sends again until it has a definite result. The timeline has its `words`.
+    /// Audits and runs a `request` that a tool retries until it has a definite result. The timeline gets a single event
+    /// for all retries, with the description `words`.
     pub(super) async fn audit_retried<T>(
         &self,
         command: &(dyn Debug + Sync),
@@ -43,7 +45,8 @@ impl<E: Env> Front<E> {
         result
     }
 
-    /// Any user who may write can delete a range. The event is a command, since only administrators see those.
+    /// Audits a range deletion, which any user with write access can request. The event is recorded as a command,
+    /// because only administrators see those.
     pub(super) fn audit_deletion(&self, range: &KeyRange) {
         let (start, end) = (brief(&range.start), brief(&range.end));
         let keys = match (start.is_empty(), end.is_empty()) {

@@ -1,4 +1,4 @@
-//! The load of each client address, over all its connections and both protocols.
+//! Tracks the load from each client address, across all its connections and protocols.
 
 use std::{
     collections::BTreeMap,
@@ -11,21 +11,21 @@ use std::{
 
 use crate::types::Instant;
 
-/// Failed logins are counted for this long, and the answer to one too many waits as long.
+/// The window in which failed logins are counted. Also the delay for each failed login beyond the limit.
 pub(super) const LOGIN_PERIOD: Duration = Duration::from_secs(1);
 
-/// The clients at one address.
+/// The counters shared by all connections from one client address.
 #[derive(Default)]
 pub(super) struct Client {
     pub address: String,
     pub in_flight: AtomicUsize,
     pub watchers: Arc<AtomicUsize>,
-    /// The end of the present period, and the failed logins in it.
+    /// When the current window ends, and the number of failed logins in it.
     failed_logins: Mutex<(Instant, usize)>,
 }
 
 impl Client {
-    /// Counts a failed login. Gives the number of those in this period.
+    /// Records a failed login, and returns the number of failures in the current window.
     pub fn fail_login(&self, now: Instant) -> usize {
         let (until, count) = &mut *self.failed_logins.lock().expect("no holder panics");
         if now >= *until {
@@ -36,18 +36,20 @@ impl Client {
     }
 }
 
-/// Clients by address. A client stays after its last connection, so that a new one does not reset its count.
+/// The counters of each client address. An entry outlives its last connection, so that reconnecting does not reset the
+/// failed logins.
 #[derive(Default)]
 pub(super) struct Clients(Mutex<BTreeMap<String, Arc<Client>>>);
 
 impl Clients {
-    /// The sum of one counter over all addresses.
+    /// Returns the sum of one counter over all addresses.
     pub fn sum(&self, counter: fn(&Client) -> &AtomicUsize) -> usize {
         let clients = self.0.lock().expect("no holder panics");
         clients.values().map(|client| counter(client).load(Relaxed)).fold(0, usize::saturating_add)
     }
 
-    /// The client at `address`. When there are `most` clients, those without a connection are forgotten.
+    /// Returns the entry for `address`, creating it if needed. Once the table has `most` entries, those without a
+    /// connection are evicted.
     pub fn at(&self, address: &str, most: usize) -> Arc<Client> {
         let mut clients = self.0.lock().expect("no holder panics");
         if clients.len() >= most {

@@ -1,4 +1,4 @@
-//! Scans and exports of one moment across shards.
+//! Scans and exports from a consistent snapshot of all shards.
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -13,15 +13,17 @@ use crate::{
     wire::{CutId, CutPage, CutRow, Exported, HeldView, ScanDetail, TimedValue, encoded_bytes},
 };
 
-/// The pages of a cut need no view of their own.
+/// Placeholder view for export pages from a consistent snapshot, which need no view of their own.
 const NO_VIEW: HeldView = HeldView { store: StoreId::NONE, incarnation: Incarnation(0), number: 0 };
 
 impl<E: Env> Front<E> {
-    /// Begins a cut of all keys. Any node serves its pages. It ends ten seconds after the last one.
+    /// Takes a consistent snapshot of all keys. Any node can serve its pages, and it expires ten seconds after the last
+    /// one is read.
     pub async fn cut(&self) -> Result<CutId, Error> {
         self.caller.demand(Role::Client)?;
         let may_back_up = self.caller.demand_backups().is_ok();
-        // A backup must not copy keyspaces that a restore from snapshots has torn.
+        // After a restore from volume snapshots, etcd keyspaces may be inconsistent. A backup must wait for their
+        // repair.
         let is_restored = self.router.address_book().restored().is_some();
         if may_back_up && is_restored && self.router.is_reserved().await? {
             self.wait_for_keyspaces().await?;
@@ -29,19 +31,22 @@ impl<E: Env> Front<E> {
         self.measured("cut", self.cuts.begin(&KeyRange::default(), self.caller.name(), may_back_up)).await
     }
 
-    /// The time by which a load shortens the TTLs of a file, see [`earliest_of_cluster`].
+    /// Returns the cluster's Unix time in milliseconds, which a load uses to age the TTLs in a file; see
+    /// [`earliest_of_cluster`].
     pub async fn cluster_time(&self) -> Result<u64, Error> {
         self.caller.demand(Role::Client)?;
         let unknown = || Error::new(Cause::Unavailable, "most nodes do not tell their wall clocks");
         earliest_of_cluster(&self.router).await.ok_or_else(unknown)
     }
 
-    /// Ends a cut, so that the stores free its views. Only an administrator ends the cut of another user.
+    /// Releases a consistent snapshot, so that the stores free its views. Only an administrator may release another
+    /// user's snapshot.
     pub async fn end_cut(&self, cut: CutId) -> Result<(), Error> {
         self.caller.demand(Role::Client)?;
         let name = self.caller.name();
         if !cut.is_of(name) && self.caller.demand(Role::Admin).is_err() {
-            // No `End` is sent, since a silent store may still have the cut.
+            // Succeed if the snapshot has already expired, but do not send `End`: an unreachable store may still hold
+            // it.
             if self.cuts.is_over(cut).await {
                 return Ok(());
             }
@@ -51,7 +56,7 @@ impl<E: Env> Front<E> {
         Ok(())
     }
 
-    /// As [`Self::scan`], in a cut.
+    /// Scans `range` like [`Self::scan`], but reads from the consistent snapshot `cut`.
     pub async fn scan_in(
         &self,
         cut: CutId,
@@ -87,7 +92,7 @@ impl<E: Env> Front<E> {
         join_pages(parts, order, rows_max, bytes_max, page).await
     }
 
-    /// The rows of one shard's page in a cut, and the position of the next page.
+    /// Reads one shard's page from a consistent snapshot. Returns the rows and the position of the next page.
     pub(super) async fn page_in(
         &self,
         cut: CutId,
@@ -102,8 +107,9 @@ impl<E: Env> Front<E> {
         Ok((page.rows.into_iter().filter_map(|row| Some((row.key, shown(row.content?)))).collect(), page.next))
     }
 
-    /// The first page of a scan whose pages all show one moment. It makes a cut only if one shard cannot answer at once,
-    /// and gives that cut if there are more pages. `detail` is that of rows or of keys.
+    /// Returns the first page of a scan whose pages all reflect the same moment. Takes a consistent snapshot only if a
+    /// single shard cannot return the whole result in one page, and returns the snapshot's id if more pages follow.
+    /// `detail` must select rows or keys.
     pub async fn scan_consistent(
         &self,
         detail: ScanDetail,
@@ -125,7 +131,7 @@ impl<E: Env> Front<E> {
         }
     }
 
-    /// As [`Self::scan_consistent`], for the readable `parts` of `range`.
+    /// Reads the first page for [`Self::scan_consistent`], given the readable `parts` of `range`.
     async fn scan_at_once(
         &self,
         detail: ScanDetail,
@@ -156,7 +162,7 @@ impl<E: Env> Front<E> {
                 return Ok((page?, Some(cut)));
             }
             self.cuts.end(cut);
-            // The caller has named no cut, so its request is not wrong.
+            // Report any failure as transient. The caller did not supply the snapshot, so its request is not at fault.
             page.map(|page| (page, None)).map_err(|error| {
                 if error.is_transient() { error } else { Error::new(Cause::Unavailable, error.to_string()) }
             })
@@ -164,7 +170,8 @@ impl<E: Env> Front<E> {
         self.measured_on("scan", Subject::default(), |(page, _)| page.bytes(), scan).await
     }
 
-    /// A page of the shard that had `from` in the cut, with TTLs. Its `next` names no view.
+    /// Exports a page with TTLs from the shard that contains `from` in a consistent snapshot. The page's `next` refers
+    /// to no view.
     pub(super) async fn export_in(&self, cut: CutId, from: Bytes, bytes_max: u32) -> Result<Exported, Error> {
         let range = KeyRange { start: from.to_vec(), end: Vec::new() };
         let mut page = self.export_of(self.cuts.page(cut, range, Order::Ascending, u32::MAX, bytes_max)).await?;
@@ -172,7 +179,8 @@ impl<E: Env> Front<E> {
         self.exported(page).await
     }
 
-    /// The page that `reading` gives, as an export. It may have rows of the etcd layer.
+    /// Awaits a consistent snapshot's page from `reading`, and converts it to an export page. Rows of the etcd layer
+    /// are not filtered out.
     pub(super) async fn export_of(&self, reading: BoxFuture<'_, Result<CutPage, Error>>) -> Result<Exported, Error> {
         let CutPage { rows: found, next, end, stamp } =
             self.measured_on("export", Subject::default(), encoded_bytes, reading).await?;

@@ -1,4 +1,4 @@
-//! The requests of a backup, for a caller with the right to make one.
+//! The requests that a backup makes, available to callers with the backup permission.
 
 use std::{ops::Deref, time::Duration};
 
@@ -14,14 +14,14 @@ use crate::{
     wire::{ChangedKeys, CutId, Exported, HeldView, ProphetRequest, RangeOp},
 };
 
-/// The time for Prophet's answers, after which a node exports the users and settings that it heard last.
+/// How long a metadata export waits for Prophet before it falls back to this node's cached users and settings.
 const PROPHET_PATIENCE: Duration = Duration::from_secs(3);
 
-/// A restored cluster begins so many generations after its backup. The backup's cluster may have been recovered since
-/// the backup, or may still be, and each recovery begins a generation.
+/// Number of version generations that a restored cluster skips past its backup. Each recovery starts a new generation,
+/// and the source cluster may have been recovered since the backup, or may be later.
 const GENERATIONS_SKIPPED: u64 = 16;
 
-/// A caller that may back up.
+/// A gateway whose caller has permission to make backups.
 pub(crate) struct Exporter<E: Env>(Front<E>);
 
 impl<E: Env> Deref for Exporter<E> {
@@ -32,24 +32,25 @@ impl<E: Env> Deref for Exporter<E> {
     }
 }
 
-/// The users and the settings of a cluster.
+/// The cluster-wide metadata in a backup: users, settings and the version generation.
 pub(crate) struct ClusterMetadata {
     pub users: Vec<User>,
     pub settings: ClusterSettings,
     /// The highest generation of any shard's versions.
     pub generation: u64,
-    /// Whether Prophet has just said so. Otherwise they are as this node has heard them last.
+    /// Whether the users and settings came from Prophet just now, rather than from this node's cache.
     pub is_fresh: bool,
 }
 
 impl<E: Env> Exporter<E> {
-    /// Refuses a caller without the right.
+    /// Wraps `front`, or fails if its caller may not make backups.
     pub fn new(front: Front<E>) -> Result<Exporter<E>, Error> {
         front.caller.demand_backups()?;
         Ok(Exporter(front))
     }
 
-    /// A page of the shard that has `from`, from a view of that shard or from a cut of all shards.
+    /// Exports a page from the shard that contains `from`. Reads from the consistent snapshot `cut` if given, and
+    /// otherwise from a view of that one shard.
     pub async fn export_page(
         &self,
         from: Bytes,
@@ -66,27 +67,29 @@ impl<E: Env> Exporter<E> {
         }
     }
 
-    /// The revisions and the locked keys of all shards in a cut.
+    /// Returns the revisions and locked keys of all shards in a consistent snapshot.
     pub async fn revisions(&self, cut: CutId) -> Result<CutRevisions, Error> {
         self.cuts.revisions(cut).await
     }
 
-    /// The first keys of `range`, which lies in one shard of the cut, that have changed `after` that revision.
+    /// Returns the first keys in `range` that changed between the revision `after` and a consistent snapshot. `range`
+    /// must lie within one shard of the snapshot.
     pub async fn changed_keys(&self, cut: CutId, range: KeyRange, after: u64) -> Result<ChangedKeys, Error> {
         self.cuts.changed_keys(cut, range, after).await
     }
 
-    /// The first rows of these ascending `keys` in a cut.
+    /// Exports one page of the rows for the ascending `keys` from a consistent snapshot.
     pub async fn export_keys(&self, cut: CutId, keys: Vec<Bytes>, bytes_max: u32) -> Result<Exported, Error> {
         self.export_of(Box::pin(self.cuts.rows(cut, keys, bytes_max))).await
     }
 
-    /// The first rows of `range` in a cut.
+    /// Exports the first rows of `range` from a consistent snapshot.
     pub async fn export_range(&self, cut: CutId, range: KeyRange, bytes_max: u32) -> Result<Exported, Error> {
         self.export_of(self.cuts.page(cut, range, Order::Ascending, u32::MAX, bytes_max)).await
     }
 
-    /// It needs no Prophet, since a backup matters most when a part of the cluster is lost.
+    /// Returns the cluster's users and settings. Falls back to this node's cache if Prophet is unavailable, because a
+    /// backup matters most when part of the cluster is lost.
     pub async fn metadata(&self) -> Result<ClusterMetadata, Error> {
         let asking = async { (self.router.users().await, self.router.settings().await) };
         let (users, settings, is_fresh) = match within(&self.env, PROPHET_PATIENCE, asking).await {
@@ -103,7 +106,8 @@ impl<E: Env> Exporter<E> {
         Ok(ClusterMetadata { users, settings, generation, is_fresh })
     }
 
-    /// Prepares the restore of a backup whose cluster had reached `generation`. Only an administrator may.
+    /// Prepares a restore by raising all future key versions above those of the backup's cluster, which had reached
+    /// `generation`. Requires the admin role.
     pub async fn skip_versions(&self, generation: u64) -> Result<(), Error> {
         self.caller.demand(Role::Admin)?;
         let highest = RangeOp::GENERATION_MAX - GENERATIONS_SKIPPED;
@@ -112,24 +116,24 @@ impl<E: Env> Exporter<E> {
         }
         self.audit(&format!("skip the versions of generation {generation}, for a restore"));
         self.router.raise_generation(generation + GENERATIONS_SKIPPED).await?;
-        // This node keeps the change for a recovery of Prophet.
+        // Refresh this node's copy of the policy, so that the change survives a recovery of Prophet.
         self.access.stale.notify_one();
         Ok(())
     }
 
-    /// Notes that a backup has just been completed.
+    /// Records in Prophet that a backup has just completed.
     pub async fn note_backup(&self) -> Result<(), Error> {
         self.router.demand_registered()?;
         self.audit(&"note a complete backup");
         let time = self.env.unix_time().as_secs();
         self.router.command_prophet(ProphetRequest::NoteBackup(time)).await?;
-        // Prophet's leader shows it only after its next survey.
+        // Update the metric right away. Prophet's leader exports the new time only after its next survey.
         self.metrics.last_backup(time);
         Ok(())
     }
 
-    /// Notes that a continuous backup can restore the moment of `age` ago. The audit log would get a line every five
-    /// seconds, so it has only the cuts.
+    /// Records in Prophet that a continuous backup can restore the state of `age` ago. This call is not audited,
+    /// because that would add a line to the log every five seconds.
     pub async fn note_point(&self, age: Duration) -> Result<(), Error> {
         self.router.demand_registered()?;
         let too_old = || Error::new(Cause::Invalid, "age-ms: the point would be of a time before 1970");

@@ -1,4 +1,4 @@
-//! Tells a client which node leads a key.
+//! Route hints, which tell a client which node leads the shard of a key.
 //!
 //! Invariant: a hint shows a user no shard boundary outside the prefixes that it may read
 //! (test `a_user_sees_no_boundary_outside_its_prefixes`).
@@ -13,7 +13,8 @@ use crate::{
 };
 
 impl<E: Env> Front<E> {
-    /// The hint for an answer, which concerns `key` if there is one. `None` before this node has a store.
+    /// Builds the route hint for a response, including the leader of `key` if a key is given and another node leads it.
+    /// Returns `None` before this node has a store.
     pub(crate) fn route_hint(&self, key: Option<&[u8]>) -> Option<RouteHint> {
         let (cluster, store) = (self.router.cluster(), self.router.store());
         if store.is_none() {
@@ -27,17 +28,17 @@ impl<E: Env> Front<E> {
     }
 }
 
-/// The part of a shard's `range` around `key` that the caller gets to see.
+/// Returns the part of a shard's `range` around `key` that a route hint may reveal to `caller`.
 fn shown(caller: &Caller, range: KeyRange, key: &[u8]) -> Option<KeyRange> {
     let mut part = caller.readable(range).ok()?.into_iter().find(|part| part.contains(key))?;
-    // A boundary among the rows of the etcd layer would show the name of a key.
+    // Truncate a boundary inside the etcd layer's range, because it would reveal a key name.
     if is_reserved_key(&part.end) {
         part.end.truncate(RESERVED.len());
     }
     if is_reserved_key(&part.start) {
         return None;
     }
-    // That may add a few keys of the shard before, whose requests then cost a hop.
+    // Truncating the start may include a few keys of the preceding shard, whose requests then cost an extra hop.
     part.start.truncate(BOUNDARY_BYTES_MAX);
     part.end.truncate(BOUNDARY_BYTES_MAX);
     part.contains(key).then_some(part)

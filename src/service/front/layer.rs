@@ -1,4 +1,4 @@
-//! The parts of the front that only the etcd layer uses, and the figures of its keyspaces.
+//! Gateway methods that only the etcd layer uses, and the statistics of its keyspaces.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ fn figures(Report { name, head, sizes, watchers, sequencer }: Report) -> Keyspac
         history_bytes: sizes.map(|sizes| sizes.history_bytes),
         leases: sizes.map(|sizes| sizes.leases),
         watchers,
-        // The revisions by which a restore has raised the keyspace have no events.
+        // Do not count the revisions that a restore skipped as lag, because they have no events.
         lag: head.revision - if head.revision - head.applied >= RESTORE_RAISE { head.compacted } else { head.applied },
         sequencer,
     }
@@ -34,26 +34,28 @@ impl<E: Env> Front<E> {
         self.layer.get_or_init(|| Arc::downgrade(layer));
     }
 
-    /// The keyspaces of the cluster.
+    /// Returns the statistics of all etcd keyspaces in the cluster.
     pub(super) async fn all_keyspaces(&self) -> Result<Vec<Keyspace>, Error> {
         let Some(layer) = self.layer.get().and_then(|layer| layer.upgrade()) else { return Ok(Vec::new()) };
         let reports = layer.report().await.map_err(|why| Error::new(Cause::Unavailable, why.to_string()))?;
         Ok(reports.into_iter().map(figures).collect())
     }
 
-    /// See [`Layer::wait_for_repair`]. The repair would take the rows that a tool writes before it for restored ones.
+    /// Waits until the keyspaces are repaired after a restore; see [`Layer::wait_for_repair`]. A tool must not write
+    /// before then, or the repair would mistake its rows for restored ones.
     pub(super) async fn wait_for_keyspaces(&self) -> Result<(), Error> {
         let Some(layer) = self.layer.get().and_then(|layer| layer.upgrade()) else { return Ok(()) };
         layer.wait_for_repair().await.map_err(|why| Error::new(Cause::Unavailable, why.to_string()))
     }
 
-    /// The keyspaces as this node knows them, see [`Layer::own_report`].
+    /// Returns the keyspace statistics that this node has locally; see [`Layer::own_report`].
     pub(super) fn own_keyspaces(&self) -> Vec<Keyspace> {
         let layer = self.layer.get().and_then(|layer| layer.upgrade());
         layer.iter().flat_map(|layer| layer.own_report()).map(figures).collect()
     }
 
-    /// Runs a program on the rows of the layer. It is no request of a client, and the layer keeps the limits itself.
+    /// Runs a transaction on the etcd layer's rows. This internal request skips the client checks, because the layer
+    /// enforces limits itself.
     pub(crate) async fn transact_for_layer(&self, program: Program, space: Space) -> Result<Ran, Error> {
         self.router.demand_store()?;
         let run = self.transactions.prepare(program, None, Length::Long, |_, _| Ok(()))?;
@@ -63,7 +65,8 @@ impl<E: Env> Front<E> {
         }
     }
 
-    /// Measures a request with this first key and so many bytes, whose answer is encoded.
+    /// Runs `request` and records its metrics, for a protocol whose response is already encoded. `key` is the request's
+    /// first key, and `bytes` its size.
     pub(crate) fn measured_with(
         &self,
         kind: &'static str,
@@ -74,7 +77,8 @@ impl<E: Env> Front<E> {
         self.measured_on(kind, Subject(key, bytes), Bytes::len, request)
     }
 
-    /// Counts watchers that have come or gone, and events that were sent.
+    /// Updates the watch metrics: `watchers` is the change in the number of watchers, and `events` the number of events
+    /// sent.
     pub(crate) fn count_watches(&self, watchers: i64, events: u64) {
         self.metrics.watchers(watchers);
         self.metrics.watch_events(events, 0);

@@ -1,4 +1,4 @@
-//! Logins at etcd's port. There the user decides the keyspace, so a login counts also with `token-auth = false`.
+//! Logins on the etcd port. The user determines the keyspace there, so a login applies even with `token-auth = false`.
 
 use std::time::Duration;
 
@@ -8,22 +8,22 @@ use crate::{
     env::{Env, within},
 };
 
-/// The time for Prophet to say whether there are users, and then for this node to get them.
+/// Timeout for Prophet to report whether users exist, and again for this node to receive them.
 const USERS_TIMEOUT: Duration = Duration::from_secs(2);
-/// The interval at which a login looks whether the node has got them.
+/// Interval at which a login checks whether this node has received the users.
 const POLL: Duration = Duration::from_millis(10);
 
-/// The end of the question whether a cluster has got its first users.
+/// The result of checking whether the cluster has users that this node has not received yet.
 pub(crate) enum FirstUsers {
-    /// It has none, or this node knows them by now.
+    /// The cluster has no users, or this node has received them.
     Known,
-    /// It has some, and they have not reached this node.
+    /// The cluster has users, but they did not reach this node in time.
     Late,
     NoProphet,
 }
 
 impl<E: Env> Front<E> {
-    /// Takes the requests of the user with this login.
+    /// Returns a gateway that acts for the user with this etcd login `token`.
     pub(crate) fn for_login(&self, token: Option<&Token>) -> Front<E> {
         Front { caller: self.caller_of_login(token), token: token.cloned(), ..self.clone() }
     }
@@ -32,12 +32,12 @@ impl<E: Env> Front<E> {
         if token.is_some() { self.access.identify(token) } else { self.access.caller(None) }
     }
 
-    /// The caller that the same login would give now.
+    /// Authenticates this gateway's login again, and returns the caller that it currently maps to.
     pub(crate) fn current_caller(&self) -> Caller {
         self.caller_of_login(self.token.as_ref())
     }
 
-    /// Whether the same login would still give the same user, with the same keyspace and the same rights there.
+    /// Returns whether this gateway's login still maps to the same user, with the same keyspace and permissions in it.
     pub(crate) fn is_login_current(&self) -> bool {
         let caller = self.current_caller();
         match (&self.caller, &caller) {
@@ -50,7 +50,7 @@ impl<E: Env> Front<E> {
         }
     }
 
-    /// Asks Prophet whether there are users, and if so waits until this node has them.
+    /// Queries Prophet for users, and if there are any, waits until this node has received them.
     pub(crate) async fn learn_first_users(&self) -> FirstUsers {
         let Some(Ok(users)) = within(&self.env, USERS_TIMEOUT, self.router.users()).await else {
             return FirstUsers::NoProphet;

@@ -1,4 +1,4 @@
-//! Measures each request: for the metrics, for `ctl top`, and for the list of slow ones.
+//! Measures each request for the metrics, for `ctl top` and for the list of slow requests.
 
 use futures_util::FutureExt;
 use xxhash_rust::xxh3::xxh3_64;
@@ -13,14 +13,15 @@ use crate::{
     wire::SlowRequest,
 };
 
-/// Measures a request until it is dropped: that may happen early, because the client has gone.
+/// Records a request's metrics on drop, so that a request is also counted if its client disconnects early.
 struct Timed<'a, E: Env> {
     front: &'a Front<E>,
     kind: &'static str,
     subject: Subject,
     began: Instant,
     outcome: &'static str,
-    /// Whether it has failed for want of service, or has not ended.
+    /// Whether the request hints at an outage: it has not finished, or failed with a transient error or an unknown
+    /// outcome.
     may_show_outage: bool,
 }
 
@@ -75,7 +76,7 @@ impl<E: Env> Drop for Timed<'_, E> {
 }
 
 impl<E: Env> Front<E> {
-    /// Measures a request of this kind.
+    /// Runs `request`, and records its latency and outcome under the label `kind`.
     pub fn measured<T>(
         &self,
         kind: &'static str,
@@ -84,7 +85,8 @@ impl<E: Env> Front<E> {
         self.measured_on(kind, Subject::default(), |_| 0, request)
     }
 
-    /// As [`Self::measured`], for a request with keys. `bytes` gives those of its answer.
+    /// Runs and measures `request` like [`Self::measured`], and also records its key and size. `bytes` computes the
+    /// size of the response.
     pub(super) fn measured_on<T>(
         &self,
         kind: &'static str,
@@ -97,7 +99,7 @@ impl<E: Env> Front<E> {
         }
         let timed =
             Timed { front: self, kind, subject, began: self.env.now(), outcome: "abandoned", may_show_outage: true };
-        // An `async fn` would have space for the request twice.
+        // Use combinators, because the future of an `async fn` would reserve space for `request` twice.
         let request = match self.router.demand_serving() {
             Ok(()) => request.left_future(),
             Err(error) => std::future::ready(Err(error)).right_future(),
@@ -105,18 +107,19 @@ impl<E: Env> Front<E> {
         request.inspect(move |result| timed.end(result, bytes))
     }
 
-    /// The name of the user; empty where there is none.
+    /// Returns the caller's user name, or an empty string if the caller is not a user.
     pub(crate) fn user(&self) -> &str {
         if let Caller::User(user) = &self.caller { &user.name } else { "" }
     }
 
-    /// Users take turns, and without users addresses do.
+    /// Returns the identity by which costly requests are queued fairly: the user, or the client address if there is no
+    /// user.
     pub(super) fn origin(&self) -> Origin {
         let name = if self.user().is_empty() { self.client_address() } else { self.user() };
         Origin(xxh3_64(name.as_bytes()))
     }
 
-    /// The latest slow requests of this node, the latest first.
+    /// Returns this node's recent slow requests, newest first.
     pub(crate) fn slow_requests(&self) -> Vec<SlowRequest> {
         self.metrics.usage.slow()
     }

@@ -1,10 +1,10 @@
-//! The only way from a client protocol to the cluster. A [`Front`] stands for one caller: it checks the rights of each
-//! request, admits it within the limits, and measures it. Its router is private, so no protocol can pass these checks.
-//! Routes for administrators get a [`Viewer`], an [`Exporter`] or an [`Admin`], which only a caller with
-//! that right can make.
+//! The gateway, which is the only path from a client protocol to the cluster. A [`Front`] acts for one caller: it
+//! checks the permissions of each request, enforces limits and records metrics. The gateway's router is private, so no
+//! protocol can bypass these checks. Administrative routes use a [`Viewer`], an [`Exporter`] or an [`Admin`], which
+//! only a caller with the matching permission can create.
 //!
-//! Invariant: bodies, answers and requests in flight are limited before they take memory, for all protocols together
-//! (test `some_requests_stay_under_the_cap`).
+//! Invariant: request bodies, responses and requests in flight are limited before they take memory, across all
+//! protocols (test `some_requests_stay_under_the_cap`).
 
 mod admin;
 mod audit;

@@ -1,13 +1,13 @@
-//! Reads rows as they were at one moment, without a pause of writes if it can.
+//! Atomic scans, which return rows as of a single moment and avoid pausing writes where possible.
 //!
-//! A response joins parts, each one page of one shard. When all are read, all are checked. If none has changed, each
-//! had its rows from its read until its check, so all had them at the moment between the last read and the first check.
-//! Otherwise the changed parts are read again, and *all* are checked again. A scan whose keys keep changing reads the
-//! next cut that scans share.
+//! A response consists of parts, each one page from one shard. After all parts are read, all are checked for changes.
+//! If none has changed, each was valid from its read until its check, so all were valid between the last read and the
+//! first check. Otherwise the changed parts are read again, and *all* are checked again. A scan whose keys keep
+//! changing falls back to the next shared consistent snapshot.
 //!
 //! Invariants:
 //! - a response equals the committed state at one moment during its request (check T);
-//! - a response from a single part takes one request, and one whose keys are not written pauses no store (test
+//! - a response with a single part takes one request, and a scan whose keys are not being written pauses no store (test
 //!   `scans_of_keys_that_nobody_writes_pause_no_store`).
 
 use std::collections::BTreeMap;
@@ -27,27 +27,29 @@ use crate::{
     wire::{CutId, ScanDetail, Span},
 };
 
-/// Rounds of checks before a scan takes a cut.
+/// Maximum number of read-and-check rounds before a scan falls back to a consistent snapshot.
 const ROUNDS_MAX: Threshold<usize> = threshold!("scan-rounds", 3);
-/// Locked keys that a scan waits for before it takes a cut. Each wait is as long as a commit or two.
+/// Maximum number of locked keys that a scan waits for before it falls back to a consistent snapshot. Each wait takes
+/// about one or two commits.
 const LOCK_WAITS_MAX: usize = 3;
-/// No further round begins after the rounds have taken the deadline divided by this, as on slow disks.
+/// A scan starts no new round once its rounds have taken the request deadline divided by this, as can happen on slow
+/// disks.
 const DEADLINE_PART: u32 = 10;
-/// Checks of one scan that are under way at once.
+/// Maximum number of concurrent change checks for one scan.
 const CHECKS_AT_ONCE: usize = 128;
 
-/// Chooses among more keys than one response could hold.
+/// Filters the keys of a scan page by page, so that the scan can cover more keys than one response could hold.
 pub(crate) trait Sieve: Sync {
-    /// The rows and the bytes of one page.
+    /// Returns the row limit and the byte limit for one page.
     fn page_limits(&self) -> (u32, u32);
 
     fn keeps(&self, key: &Bytes) -> bool;
 
-    /// The scan holds so many keys now, which have so many bytes. An error ends it.
+    /// Accounts for the scan now holding `keys` keys with a total of `bytes` bytes. An error aborts the scan.
     fn hold(&self, keys: usize, bytes: usize) -> Result<(), Error>;
 }
 
-/// The rows that a scan wants of its ranges.
+/// What a scan returns from its ranges: the detail, order, size limits and optional key filter.
 #[derive(Clone, Copy)]
 pub(super) struct Selection<'a> {
     pub detail: ScanDetail,
@@ -76,7 +78,7 @@ impl<'a> Selection<'a> {
         Some(PageRequest { range, order: self.order, rows_max, bytes_max, detail: self.detail })
     }
 
-    /// Adds a page to `join`, and gives the number of the rows that were kept.
+    /// Filters a page and appends it to `join`. Returns the number of rows kept.
     fn push(&self, join: &mut PageJoin, mut rows: Vec<(Bytes, Bytes)>, next: Option<&[u8]>) -> Result<usize, Error> {
         if let Some(sieve) = self.sieve {
             rows.retain(|(key, _)| sieve.keeps(key));
@@ -88,35 +90,35 @@ impl<'a> Selection<'a> {
         Ok(count)
     }
 
-    /// The way to do without a cut.
+    /// Returns an alternative that needs no consistent snapshot, to suggest in an error message.
     fn remedy(&self) -> &'static str {
         if self.sieve.is_some() { "SCAN" } else { "a scan with consistent=false" }
     }
 }
 
-/// A part whose rows are in a response.
+/// A scan part whose rows were added to the response, with what is needed to check it for changes.
 struct Joined {
-    /// All keys that the part stands for, also the missing ones.
+    /// The key range that the part covers, including keys that do not exist.
     range: KeyRange,
     rows: usize,
     revision: Option<u64>,
     is_one_moment: bool,
 }
 
-/// The keys and values of a part.
+/// The keys and values of one scan part.
 type PartRows = Vec<(Bytes, Bytes)>;
 
-/// The state of a scan between its rounds.
+/// The state that an atomic scan carries from one read-and-check round to the next.
 #[derive(Default)]
 struct Rounds {
-    /// The parts that have passed their last check, by the start of their keys.
+    /// The parts that passed their last check and can be reused, by start key.
     unchanged: BTreeMap<Vec<u8>, (Joined, PartRows)>,
     lock_waits: usize,
 }
 
 impl Rounds {
-    /// Takes the unchanged part with which `request` begins, if it fits. Otherwise `request` is narrowed to the keys
-    /// before the next unchanged part.
+    /// Removes and returns the unchanged part at the start of `request`, if there is one within the request's limits.
+    /// Otherwise narrows `request` to the keys before the next unchanged part.
     fn reuse(&mut self, request: &mut PageRequest) -> Option<Part> {
         let order = request.order;
         while let Some(first) = match order {
@@ -125,7 +127,7 @@ impl Rounds {
         } {
             let (Joined { range, .. }, rows) = first.get();
             if !range.overlaps(&request.range) {
-                // It lies in a later range of the scan.
+                // The next unchanged part belongs to a later range of the scan.
                 return None;
             }
             if order.beginning(range) != order.beginning(&request.range) {
@@ -135,7 +137,7 @@ impl Rounds {
                 }
                 return None;
             }
-            // A store returns a single row however long it is.
+            // A single row always fits, because a store returns at least one row regardless of its size.
             let has_room = rows.len() == 1 || bytes_of(rows) <= request.bytes_max as usize;
             let fits = has_room && rows.len() <= request.rows_max as usize;
             let (Joined { range, revision, is_one_moment, .. }, rows) = first.remove();
@@ -148,8 +150,8 @@ impl Rounds {
     }
 }
 
-/// The keys of `range` that a page stands for if the next one is at `next`, and that position unless it is the end of
-/// all keys.
+/// Returns the part of `range` that a page covers, given the position `next` that the store reported. Also returns the
+/// position after the page, or `None` at the end of the key space.
 fn covered(range: KeyRange, order: Order, next: Option<Bytes>) -> (KeyRange, Option<Bytes>) {
     let next = next.filter(|next| order.rest(range.clone(), next).is_some());
     match (order, next) {
@@ -161,7 +163,7 @@ fn covered(range: KeyRange, order: Order, next: Option<Bytes>) -> (KeyRange, Opt
 }
 
 impl<E: Env> Front<E> {
-    /// The `selection` of ascending `ranges` at one moment during this call.
+    /// Reads the `selection` from the ascending `ranges` atomically, as of one moment during this call.
     pub(super) async fn read_one_moment(
         &self,
         mut ranges: Vec<KeyRange>,
@@ -174,7 +176,8 @@ impl<E: Env> Front<E> {
         }
     }
 
-    /// `None` if the keys keep changing.
+    /// Reads all parts and checks them for changes, in up to [`ROUNDS_MAX`] rounds. Returns `None` if the keys keep
+    /// changing.
     async fn read_and_check(&self, ranges: &[KeyRange], selection: Selection<'_>) -> Result<Option<Scanned>, Error> {
         let mut rounds = Rounds::default();
         let mut give_up_at = None;
@@ -205,7 +208,8 @@ impl<E: Env> Front<E> {
         Ok(None)
     }
 
-    /// Joins the unchanged parts with new ones until the response is full. `None` if too many keys are locked.
+    /// Builds a full response from the unchanged parts and newly read ones. Returns `None` if the scan hits too many
+    /// locks.
     async fn fill(
         &self,
         ranges: &[KeyRange],
@@ -219,7 +223,7 @@ impl<E: Env> Front<E> {
             let part = match rounds.reuse(&mut request) {
                 Some(part) => part,
                 None => {
-                    // The first part may be the only one.
+                    // The first part needs no revision if it turns out to be the only one.
                     let is_optional = is_first_round && parts.is_empty();
                     let proof = if is_optional { Proof::IfFree } else { Proof::Needed };
                     self.router.read_part(self.origin(), request.clone(), proof).await?
@@ -237,7 +241,7 @@ impl<E: Env> Front<E> {
         Ok(Some((join.finish(), parts)))
     }
 
-    /// Whether each part is unchanged.
+    /// Returns, for each of `parts`, whether it is unchanged since it was read.
     async fn check(&self, parts: &[Joined]) -> Result<Vec<bool>, Error> {
         let spans = parts.iter().map(|part| Some(Span { range: part.range.clone(), revision: part.revision? }));
         let checks = stream::iter(Vec::from_iter(spans)).map(|span| async move {
@@ -263,7 +267,7 @@ impl<E: Env> Front<E> {
                 Ok(found) => return Ok(found),
                 Err(failure) if failure.cause() == Cause::ValueLost => return Err(failure),
                 Err(failure) if self.env.now() >= deadline => break failure,
-                // A store has restarted, or the cut lacks the shard of a primary lock.
+                // Retry: a store has restarted, or the snapshot lacks the shard that holds a primary lock.
                 Err(_) => probe!(Cuts, "a scan loses its shared cut, and waits for the next one"),
             }
         };
@@ -272,7 +276,8 @@ impl<E: Env> Front<E> {
         Err(Error::new(Cause::Unavailable, format!("{why}; {remedy}")))
     }
 
-    /// The inner error is that of the cut, and the outer one that of the sieve.
+    /// Reads the `selection` from a consistent snapshot. The inner error is a failure to read the snapshot, and the
+    /// outer error comes from the key filter.
     async fn read_cut(
         &self,
         cut: CutId,

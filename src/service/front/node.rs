@@ -1,4 +1,4 @@
-//! The facts about this node that any caller may learn. None of them shows a key.
+//! Information about this node that needs no permission. None of it reveals a key.
 
 use std::{sync::atomic::Ordering, time::Duration};
 
@@ -14,31 +14,31 @@ use crate::{
     wire::{Request, Response},
 };
 
-/// The time for the issuer of a cursor to answer.
+/// Timeout for looking up a Redis `SCAN` cursor on the node that issued it.
 const ISSUER_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl<E: Env> Front<E> {
-    /// Whether all nodes know what this version has added.
+    /// Returns whether the cluster version is at least `version`, so that all nodes support its features.
     pub(crate) fn knows(&self, version: ClusterVersion) -> bool {
         self.router.knows(version)
     }
 
-    /// Whether the cluster is known to have a version below this one.
+    /// Returns whether the cluster version is known to be below `version`.
     pub(crate) fn lacks(&self, version: ClusterVersion) -> bool {
         self.router.lacks(version)
     }
 
-    /// The version of the cluster; `None` until Prophet has told this node.
+    /// Returns the cluster version, or `None` until this node has learned it from Prophet.
     pub(crate) fn cluster_version(&self) -> Option<ClusterVersion> {
         self.router.known_version()
     }
 
-    /// This node's store; none before it is registered.
+    /// Returns this node's store id, or `StoreId::NONE` before the store is registered.
     pub(crate) fn store(&self) -> StoreId {
         self.router.store()
     }
 
-    /// This node's cluster; none before its store runs.
+    /// Returns this node's cluster id, which is unset until its store has started.
     pub(crate) fn cluster(&self) -> ClusterId {
         self.router.cluster()
     }
@@ -47,12 +47,12 @@ impl<E: Env> Front<E> {
         self.router.rng().below(end)
     }
 
-    /// Whether this node can serve some shard.
+    /// Returns whether this node can serve at least one shard.
     pub(crate) async fn serves(&self) -> bool {
         self.router.ready().is_ok() && self.router.check_service().await.trouble.is_none()
     }
 
-    /// All checks of readiness. With `is_strict`, the node must also have rejoined its cluster since its start.
+    /// Runs all readiness checks. With `is_strict`, the node must also have rejoined its cluster since it started.
     pub(crate) async fn readiness(&self, is_strict: bool) -> Vec<Check> {
         let is_ready = |checks: &[Check]| !checks.iter().any(Check::fails);
         let mut checks = self.router.checks();
@@ -76,7 +76,7 @@ impl<E: Env> Front<E> {
         if is_strict {
             checks.extend(self.status.rejoin.check(&self.env, is_ready(&checks)).await);
         }
-        // The reason to wait has the doubts already.
+        // Add the startup warnings, unless the reason for waiting, which includes them, was added above.
         if let Some(doubts) = self.status.doubts().filter(|_| self.access.reason_to_wait().is_none()) {
             match checks.iter_mut().filter(|check| check.is_needed).find_map(|check| check.trouble.as_mut()) {
                 Some(trouble) => *trouble += &format!("; {doubts}"),
@@ -86,7 +86,7 @@ impl<E: Env> Front<E> {
         checks
     }
 
-    /// The metrics of the node as text.
+    /// Renders the node's metrics in the Prometheus text format.
     pub(crate) fn metrics_text(&self, audience: Audience) -> String {
         if audience == Audience::Clients {
             self.metrics.keyspaces.set(&self.own_keyspaces());
@@ -103,7 +103,8 @@ impl<E: Env> Front<E> {
         self.metrics.text(&now, audience)
     }
 
-    /// Asks the stores that may have issued a cursor of Redis's `SCAN` for its key. A scan from that key checks rights.
+    /// Resolves a Redis `SCAN` cursor to its key by querying the stores that may have issued it. Permissions are
+    /// checked later, by the scan from that key.
     pub(crate) async fn ask_for_cursor(&self, number: u64, may_be_issuer: impl Fn(StoreId) -> bool) -> Option<Bytes> {
         let addresses: Vec<_> = {
             let address_book = self.router.address_book();

@@ -1,4 +1,4 @@
-//! Sends requests to the router, with limits and metrics.
+//! The gateway type and its basic requests, which it passes to the router after applying limits and metrics.
 
 use std::{
     ops::Deref,
@@ -37,14 +37,14 @@ use crate::{
     wire::{Exported, Found, HeldView, Op, Read, Write, WriteId, Written},
 };
 
-/// Takes the requests of one caller.
+/// The gateway for one caller's requests. It checks permissions, enforces limits and records metrics.
 #[derive(Clone)]
 pub struct Front<E: Env> {
     pub(super) parts: Arc<Parts<E>>,
     pub(super) caller: Caller,
     pub(super) token: Option<Token>,
     pub(super) client: Arc<Client>,
-    /// See [`Self::for_etcd_rows`].
+    /// Whether the caller may access the etcd layer's reserved range; see [`Self::for_etcd_rows`].
     pub(super) has_etcd_rows: bool,
 }
 
@@ -56,13 +56,13 @@ impl<E: Env> Deref for Front<E> {
     }
 }
 
-/// The state that all connections share.
+/// The gateway state that all connections of a node share.
 pub struct Parts<E: Env> {
     /// Clock, disk, network and tasks of this node.
     pub env: E,
     pub(super) router: Router<E>,
     pub(crate) status: Arc<NodeStatus>,
-    /// `[limits]`.
+    /// The `[limits]` section of the node's configuration.
     pub limits: Limits,
     pub(crate) budget: Budget,
     pub(super) access: Arc<Access>,
@@ -74,15 +74,16 @@ pub struct Parts<E: Env> {
     pub(super) cuts: CutCoordinator<E>,
     pub(crate) metrics: Arc<Metrics>,
     watches: Arc<Watches<E>>,
-    /// The calls that want to reserve the range of the etcd layer wait here, so that only one takes the lock of its row.
+    /// Serializes this node's attempts to reserve the etcd layer's range, so that only one of them locks the
+    /// reservation row.
     pub(super) reserving: tokio::sync::Mutex<()>,
-    /// The layer has a front itself, so it is set afterwards.
+    /// The etcd layer. Set after construction, because the layer itself holds a gateway.
     pub(super) layer: OnceLock<Weak<Layer>>,
     pub(super) in_flight: AtomicUsize,
     clients: Clients,
 }
 
-/// The parts of a node that do the work of its clients. The node's other tasks use some of them too.
+/// The components of a node that serve client requests. Some are also used by the node's other tasks.
 pub(crate) struct Services<E: Env> {
     router: Router<E>,
     pub transactions: Arc<Transactions<E>>,
@@ -105,13 +106,14 @@ impl<E: Env> Services<E> {
     }
 }
 
-/// A request in flight, until it is dropped: in the count of the node, and in that of its client.
+/// Counts a request as in flight, both for the node and for its client address, until dropped.
 pub struct InFlight<'a>(#[expect(dead_code, reason = "they are kept for their drop")] [Counted<'a>; 2]);
 
-/// One in a count, until it is dropped.
+/// A guard that decrements a counter on drop.
 struct Counted<'a>(&'a AtomicUsize);
 
 impl Counted<'_> {
+    /// Increments `count` and returns a guard, or returns `None` if the counter has already reached `max`.
     #[inline]
     fn within(count: &AtomicUsize, max: usize) -> Option<Counted<'_>> {
         let (before, counted) = (count.fetch_add(1, Ordering::Relaxed), Counted(count));
@@ -133,10 +135,10 @@ impl Drop for Counted<'_> {
 /// Too many requests are in flight.
 #[derive(Debug, thiserror::Error)]
 pub enum Overloaded {
-    /// On this node.
+    /// The node's limit, given here, is reached.
     #[error("overloaded: {0} requests are in flight (limits.requests-in-flight-max)")]
     Node(usize),
-    /// From the caller's address.
+    /// The limit for the caller's address, given here, is reached.
     #[error("overloaded: {0} requests from this address are in flight (limits.requests-per-client-max)")]
     Client(usize),
 }
@@ -148,7 +150,7 @@ impl From<Overloaded> for Error {
 }
 
 impl<E: Env> Front<E> {
-    /// The front of a node with these services.
+    /// Creates a node's gateway on top of `services`. The initial caller has no token.
     pub(crate) fn over(env: E, services: Services<E>, limits: &Limits) -> Front<E> {
         let Services { router, transactions, watches, cuts, budget, access, metrics, stop } = services;
         let caller = access.caller(None);
@@ -179,14 +181,14 @@ impl<E: Env> Front<E> {
         Front { parts, client: Arc::default(), caller, token: None, has_etcd_rows: false }
     }
 
-    /// Takes the requests of a connection from `address`.
+    /// Returns a gateway for a connection from `address`, which shares that address's limits.
     pub fn for_client(&self, address: &str) -> Front<E> {
-        // The table of clients has two entries for each connection that the HTTP and the Redis port allow.
+        // Size the client table at two entries for each connection that the HTTP and Redis ports allow.
         Front { client: self.clients.at(address, 4 * self.limits.connections_max), ..self.clone() }
     }
 
-    /// Counts a wrong token, and waits if the client's address has sent too many. Valid tokens never wait, so one
-    /// client cannot lock out the others behind the same proxy.
+    /// Records a failed login, and delays the response if the client's address has had too many. Valid tokens are never
+    /// delayed, so one client cannot lock out others behind the same proxy.
     pub async fn fail_login(&self) {
         let (count, most) = (self.client.fail_login(self.env.now()), self.limits.failed_logins_per_client_max);
         if count == most + 1 {
@@ -200,7 +202,7 @@ impl<E: Env> Front<E> {
         }
     }
 
-    /// Takes the requests of the user with this token.
+    /// Returns a gateway that acts for the user with this `token`.
     pub fn for_token(&self, token: Option<&Token>) -> Front<E> {
         Front {
             parts: self.parts.clone(),
@@ -211,27 +213,27 @@ impl<E: Env> Front<E> {
         }
     }
 
-    /// The sender of these requests.
+    /// Returns the caller that this gateway acts for.
     pub fn caller(&self) -> &Caller {
         &self.caller
     }
 
-    /// As the same caller, who may have been removed meanwhile.
+    /// Returns a gateway that authenticates the same token again, because its user may have been changed or removed.
     pub fn again(&self) -> Front<E> {
         self.for_token(self.token.as_ref())
     }
 
-    /// The host of the client, for logs.
+    /// Returns the client's host address, for logs.
     pub(crate) fn client_address(&self) -> &str {
         &self.client.address
     }
 
-    /// Counts an event of the Redis port.
+    /// Records an event of the Redis port in the metrics.
     pub(crate) fn count_redis(&self, event: RedisEvent) {
         self.metrics.redis(event);
     }
 
-    /// Deletes the keys of `range`, if the caller may write them all.
+    /// Deletes the keys in `range`. Fails unless the caller may write all of them.
     pub(crate) async fn delete_range(&self, range: KeyRange) -> Result<(), Error> {
         if !range.without(self.caller.writer()?.readable(range.clone())?).is_empty() {
             let name = self.caller.name();
@@ -252,40 +254,41 @@ impl<E: Env> Front<E> {
         self.measured_on("delete_range", subject, |()| 0, self.delete_unreserved(ranges)).await
     }
 
-    /// Begins a watch. Every write that is sent after this has returned becomes an event.
+    /// Starts a watch. Every write that is sent after this call returns produces an event.
     pub(crate) async fn watch(&self, start: Start, ids: Ids) -> Result<Watcher<E>, Error> {
         let (caller, token) = (self.caller.clone(), self.token.clone());
         let subscriber = Subscriber { caller, token, watchers: self.client.watchers.clone() };
         self.measured("watch", self.watches.begin(subscriber, start, ids)).await
     }
 
-    /// Reads a key: `None` where it is missing.
+    /// Reads a key. Returns `None` if the key does not exist.
     pub fn read(&self, read: Read) -> impl Future<Output = Result<Option<Found>, Error>> {
         self.execute(Op::Read(read)).map(|answer| router::found(answer?))
     }
 
-    /// Changes a key.
+    /// Writes or deletes a single key.
     pub fn write(&self, write: Write) -> impl Future<Output = Result<Written, Error>> {
         self.execute(Op::Write(write)).map(|answer| router::written(answer?))
     }
 
-    /// Sends `op` to the shard of its key.
+    /// Checks the caller's permissions, and sends `op` to the shard that holds its key.
     pub async fn execute(&self, mut op: Op) -> Result<Answer, Error> {
         self.caller.demand_op(&op)?;
         if let Op::Write(Write { key, id: Some(id), .. }) = &mut op {
             *id = self.own_id(*id, key.len());
         }
-        // A split neither shows nor changes a key.
+        // A split is allowed in the reserved range, because it neither reveals nor changes a key.
         if is_reserved_key(op.key()) && !matches!(op, Op::Split { .. }) {
             return self.guarded(!op.is_read(), || self.send(op)).await;
         }
         self.send(op).await
     }
 
-    /// `id` as that of the caller, so that another user's request with the same `Idempotency-Key` is another write.
-    /// The request's longest key has `key_bytes`.
+    /// Scopes a write `id` to the caller, so that different users can use the same `Idempotency-Key`. `key_bytes` is
+    /// the length of the request's longest key.
     pub(super) fn own_id(&self, id: WriteId, key_bytes: usize) -> WriteId {
-        // A page of a scan may end at a bucket, whose key then comes back in a request.
+        // Allow an overflow bucket only if its key fits the key length limit. A scan page may end at a bucket, and the
+        // client then sends that key back.
         let fits = key_bytes + WriteId::BUCKET_BYTES <= self.limits.key_bytes_max;
         let mut id = id.spilling(fits);
         if id.has_name() && !self.router.knows(ClusterVersion::SAFE_DEFAULTS) {
@@ -297,7 +300,7 @@ impl<E: Env> Front<E> {
         }
     }
 
-    /// A page of the shard that has `from`, see [`Op::Export`].
+    /// Exports a page from the shard that contains `from`; see [`Op::Export`].
     pub(super) async fn export(&self, from: Bytes, view: Option<HeldView>, bytes_max: u32) -> Result<Exported, Error> {
         let answer = self.send(Op::Export { from, view, bytes_max, wants_ttls: true }).await?;
         self.exported(router::exported(answer)?).await
@@ -307,16 +310,19 @@ impl<E: Env> Front<E> {
         self.measured_on(op.name(), Subject::of(&op), answer_bytes, self.router.send_for(self.origin(), op))
     }
 
-    /// Counts a request as in flight, unless too many are.
+    /// Counts a request as in flight until the result is dropped. Fails if the node or the client address is at its
+    /// limit.
     pub fn try_admit(&self) -> Result<InFlight<'_>, Overloaded> {
         let Limits { requests_in_flight_max: all_max, requests_per_client_max: own_max, .. } = self.limits;
-        // One after the other. Two requests that each took one of the last two places would both be refused.
+        // Take the node's slot before trying the client's. If two requests each took one of the last two slots, both
+        // would be refused.
         let of_node = Counted::within(&self.in_flight, all_max).ok_or(Overloaded::Node(all_max))?;
         let of_client = Counted::within(&self.client.in_flight, own_max).ok_or(Overloaded::Client(own_max))?;
         Ok(InFlight([of_node, of_client]))
     }
 
-    /// As [`Self::try_admit`]. A request that is not admitted is refused.
+    /// Admits a request like [`Self::try_admit`], and on failure counts a refused request of this `kind` in the
+    /// metrics.
     pub fn admit(&self, kind: &'static str) -> Result<InFlight<'_>, Overloaded> {
         self.try_admit().inspect_err(|_| self.metrics.request(kind, "refused", Duration::ZERO))
     }

@@ -1,9 +1,9 @@
-//! Reserves the range of the etcd layer, at the first call of a client of etcd or the first write of a tool.
+//! Reserves the etcd layer's key range, on the first call from an etcd client or the first write from a tool.
 //!
-//! Invariant: no acknowledged write of a client is hidden by the reservation. The range is found empty while its first
-//! row is locked. A client's write is acknowledged only after a read of that row (`Front::guarded`), and a read waits
-//! for a lock. So either that read precedes the lock, and the scan finds the write, or it finds the reservation
-//! (test `the_reservation_hides_no_write_that_races_with_it`).
+//! Invariant: the reservation hides no acknowledged client write. The range is scanned for keys while its first row is
+//! locked. A client's write is acknowledged only after a read of that row (`Front::guarded`), and reads wait for locks.
+//! So either that read precedes the lock and the scan finds the write, or the read finds the reservation (test
+//! `the_reservation_hides_no_write_that_races_with_it`).
 
 use std::collections::BTreeMap;
 
@@ -20,20 +20,21 @@ use crate::{
 };
 
 impl<E: Env> Front<E> {
-    /// Reserves the range, unless clients have keys in it.
+    /// Reserves the etcd layer's key range. Fails if clients already have keys in it.
     pub(crate) async fn reserve_range(&self) -> Result<(), Error> {
         self.router.demand_registered()?;
         if self.router.is_known_reserved() {
             return Ok(());
         }
-        // This scan only spares the lock, which would hold up the owner of a key at each refused call.
+        // This scan is only an optimization. Without it, each failing call would take the lock and delay the client
+        // that has keys in the range.
         if self.has_no_keys_from(RESERVED.to_vec()).await? {
             let reserved = within(&self.env, self.limits.request_deadline, Box::pin(self.reserve_if_empty())).await;
             reserved.ok_or_else(|| {
                 Error::new(Cause::Unavailable, "the keys for the API of etcd were not reserved in time")
             })??;
         }
-        // The keys that a scan has found may be those of the layer, if another node was faster.
+        // If a scan found keys, they may be the layer's own, because another node reserved the range first.
         if self.router.is_reserved().await? {
             return Ok(());
         }
@@ -50,7 +51,7 @@ impl<E: Env> Front<E> {
         let (key, value) = (Bytes::from_static(RESERVED), Bytes::from_static(RESERVATION));
         planted!(ReserveWithoutLock, return self.router.send(crate::wire::Op::set(key, value)).await.map(drop));
         let locked = self.lock_for_layer(key.clone()).await?;
-        // A scan of the locked row would wait for this very lock.
+        // Start the scan after the locked row, or it would wait for this transaction's own lock.
         if locked.seen()[&key].found.is_none() && self.has_no_keys_from(KeyRange::of_key(RESERVED).end).await? {
             locked.commit(BTreeMap::from([(key, Change::Put(value, Ttl::Forever))])).await?;
         }

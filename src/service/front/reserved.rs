@@ -1,11 +1,12 @@
-//! Keeps clients out of the range of the etcd layer, once it is reserved. Until then its keys are ordinary ones.
+//! Keeps clients out of the etcd layer's key range once it is reserved. Until then, the keys in that range are ordinary
+//! keys.
 //!
 //! Invariants:
-//! - a key of the range reaches a client only if the range was not reserved *after* that key was read
-//!   (test `no_client_sees_or_writes_it`);
-//! - no range deletion covers it, since a command may be applied long after it was sent
-//!   (test `no_client_sees_or_writes_it`);
-//! - a request that stays outside the range asks nothing (by construction).
+//! - a key in the range is returned to a client only if the range was still unreserved *after* that key was read (test
+//!   `no_client_sees_or_writes_it`);
+//! - no range deletion covers the range, because a command may be applied long after it was sent (test
+//!   `no_client_sees_or_writes_it`);
+//! - a request that stays outside the range causes no extra reads (by construction).
 
 use super::Front;
 use crate::{
@@ -17,18 +18,18 @@ use crate::{
     wire::Exported,
 };
 
-/// Whether a page of a range that reaches the reserved one may show something of it.
+/// Returns whether `page`, from a scan that overlaps the reserved range, may reveal something about that range.
 fn has_reached(page: &Scanned) -> bool {
-    // A count has no rows, so without a next key it does not say where its keys end.
+    // A count has no rows, so without a `next` key it is unknown how far the counted keys reach.
     let may_count_it = page.rows.is_empty() && page.count > 0 && page.next.is_none();
-    // Its last key is the first row of a descending page.
+    // Check both ends, because the highest key of a descending page is its first row.
     let outer_keys = [page.rows.first(), page.rows.last()].into_iter().flatten().map(|(key, _)| key);
     may_count_it || outer_keys.chain(&page.next).any(|key| is_reserved_key(key))
 }
 
 impl<E: Env> Front<E> {
-    /// Lets an administrator's tool scan and export the range, and run transactions in it. An export needs only the
-    /// right to back up.
+    /// Grants this gateway access to the etcd layer's range, so that an administrator's tool can scan it, export it and
+    /// run transactions in it. Requires the admin role, or only the backup permission if `is_export` is set.
     pub(crate) fn for_etcd_rows(mut self, is_export: bool) -> Result<Front<E>, Error> {
         if is_export {
             self.caller.demand_backups()?;
@@ -39,30 +40,31 @@ impl<E: Env> Front<E> {
         Ok(self)
     }
 
-    /// The parts of `range` that the caller may read, ascending. They still reach into the reserved range while this
-    /// node has not learnt of the reservation.
+    /// Returns the parts of `range` that the caller may read, in ascending order. The parts still include the etcd
+    /// layer's range until this node has learned that it is reserved.
     pub(super) fn readable(&self, range: KeyRange) -> Result<Vec<KeyRange>, Error> {
         let parts = self.caller.readable(range)?;
         Ok(if self.has_etcd_rows { parts } else { self.router.without_reserved(parts) })
     }
 
-    /// Whether ascending `parts` reach into the range, and this caller has to be kept out of it.
+    /// Returns whether the ascending `parts` overlap the etcd layer's range and this caller has no access to it.
     pub(super) fn is_exposed(&self, parts: &[KeyRange]) -> bool {
         !self.has_etcd_rows && reaches_reserved(parts)
     }
 
-    /// Whether statistics must not name `key`.
+    /// Returns whether `key` belongs to the etcd layer and must therefore be left out of request statistics.
     pub(super) fn is_secret(&self, key: &[u8]) -> bool {
         is_reserved_key(key) && (self.has_etcd_rows || self.router.is_known_reserved())
     }
 
-    /// Whether a `page` of a scan that [`Self::is_exposed`] must be read again. The scan then ends before the range.
+    /// Returns whether `page` must be discarded because it may reveal the reserved range. `is_exposed` is the result of
+    /// [`Self::is_exposed`]. A repeated scan then stops before that range.
     pub(super) async fn must_hide(&self, is_exposed: bool, page: &Scanned) -> Result<bool, Error> {
         if is_exposed && has_reached(page) { Box::pin(self.router.is_reserved()).await } else { Ok(false) }
     }
 
-    /// Makes a request that names a key of the range, unless that is reserved. The future is boxed, so that those of
-    /// all other requests stay small.
+    /// Runs a `request` that uses a key in the etcd layer's range. For an ordinary client, it fails if the range is
+    /// reserved. The future is boxed, so that the futures of all other requests stay small.
     pub(super) fn guarded<T, F: Future<Output = Result<T, Error>>>(
         &self,
         may_write: bool,
@@ -76,7 +78,8 @@ impl<E: Env> Front<E> {
                     let words = "write rows of the etcd layer";
                     self.audit_repeated(&words, words);
                 } else {
-                    // Each tool begins with a read, and must find the reservation also after a recovery.
+                    // Read the reservation without the cache. Every tool starts with a read, and must find the
+                    // reservation even after a recovery lost its row.
                     if self.router.read_reservation().await? {
                         self.wait_for_keyspaces().await?;
                     }
@@ -85,8 +88,8 @@ impl<E: Env> Front<E> {
             }
             self.router.demand_unreserved().await?;
             let result = request().await;
-            // The range may have been reserved and filled meanwhile, and an error can show a value too. This read also
-            // keeps the reservation from hiding an acknowledged write, see `super::reservation`.
+            // Check again: the range may have been reserved and filled in the meantime, and even an error can reveal a
+            // value. This read also keeps the reservation from hiding an acknowledged write; see `super::reservation`.
             match self.router.demand_unreserved().await {
                 Ok(()) => result,
                 Err(failure) if may_write => Err(failure.may_have_happened()),
@@ -95,7 +98,7 @@ impl<E: Env> Front<E> {
         })
     }
 
-    /// `page` as if all keys ended before the range, if that is reserved.
+    /// Removes the etcd layer's range from an export `page` if it is reserved, as if the key space ended before it.
     pub(super) async fn exported(&self, mut page: Exported) -> Result<Exported, Error> {
         let kept = page.rows.partition_point(|(key, _)| !is_reserved_key(key));
         let goes_on_inside = page.next.as_ref().is_some_and(|(key, _)| is_reserved_key(key));
@@ -117,7 +120,7 @@ impl<E: Env> Front<E> {
         Ok(page)
     }
 
-    /// Deletes the keys of ascending `ranges`, but no row of the etcd layer.
+    /// Deletes the keys in the ascending `ranges`, except for the rows of the etcd layer.
     pub(super) async fn delete_unreserved(&self, ranges: &[KeyRange]) -> Result<(), Error> {
         self.router.delete_ranges(&Vec::from_iter(ranges.iter().filter_map(part_before))).await?;
         let Some(inside) = ranges.last().and_then(part_inside) else { return Ok(()) };

@@ -1,4 +1,5 @@
-//! Scans without a cut of their own: of one moment, or page by page.
+//! Scans that are not tied to a client's consistent snapshot. Each response is either atomic or only linearizable per
+//! key.
 
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -18,17 +19,18 @@ use crate::{
     wire::ScanDetail,
 };
 
-/// What the rows of one response have in common.
+/// The consistency guarantee for the rows in one scan response.
 #[derive(Clone, Copy)]
 enum Isolation {
-    /// Each is linearizable by itself.
+    /// Each row is linearizable on its own, but the rows together are not atomic.
     PerKey,
+    /// All rows reflect the same point in time.
     OneMoment,
 }
 
 impl<E: Env> Front<E> {
-    /// The first rows of `range` in `order` that the caller may read, or their keys alone. Ascending, also their count.
-    /// They may show a part of a transaction.
+    /// Returns the first rows or keys of `range` in `order` that the caller may read. An ascending scan can also count
+    /// them. The result is not atomic, so it may show only part of a transaction.
     pub(crate) fn scan(
         &self,
         detail: ScanDetail,
@@ -40,7 +42,7 @@ impl<E: Env> Front<E> {
         self.scan_readable(Isolation::PerKey, range, Selection::new(detail, order, rows_max, bytes_max))
     }
 
-    /// As [`Self::scan`] for rows or keys, as they were at one moment during this call.
+    /// Scans rows or keys like [`Self::scan`], but atomically: the result reflects a single moment during this call.
     pub(crate) fn scan_one_moment(
         &self,
         detail: ScanDetail,
@@ -52,11 +54,12 @@ impl<E: Env> Front<E> {
         self.scan_readable(Isolation::OneMoment, range, Selection::new(detail, order, rows_max, bytes_max))
     }
 
-    /// All keys of `range` that the caller may read and that `sieve` keeps, as they were at one moment during this call.
+    /// Returns all keys in `range` that the caller may read and that `sieve` keeps, as of a single moment during this
+    /// call.
     pub(crate) async fn all_keys(&self, range: KeyRange, sieve: &dyn Sieve) -> Result<Vec<Bytes>, Error> {
         loop {
             let mut ranges = self.readable(range.clone())?;
-            // The rows of the etcd layer would be hidden only after all of them were read.
+            // Check the reservation up front. Otherwise all rows of the etcd layer would be read only to be discarded.
             if self.is_exposed(&ranges) && self.router.is_reserved().await? {
                 ranges = self.readable(range.clone())?;
             }
@@ -86,7 +89,8 @@ impl<E: Env> Front<E> {
         }
     }
 
-    /// A page of the first of `ranges` in the order of the scan. At its end `next` leads to the second one.
+    /// Reads a page from the first of `ranges` in scan order. If that exhausts the range, the page's `next` continues
+    /// with the following one.
     async fn scan_first(
         &self,
         isolation: Isolation,
@@ -103,7 +107,8 @@ impl<E: Env> Front<E> {
         let Some(first) = order.next(&mut ranges) else {
             return Ok(Scanned::default());
         };
-        // The start of a range is a prefix, and so text as a rule. The end of a prefix often is not.
+        // A descending scan continues at this range's start: a prefix is usually valid text, whereas the end of the
+        // next prefix often is not.
         let start = Bytes::from(first.start.clone());
         let subject = Subject(start.clone(), 0);
         let origin = self.origin();

@@ -1,5 +1,5 @@
-//! The requests that several commands of a Redis pipeline share. Each is tried once, since its sender can fall back to
-//! fewer commands.
+//! Requests that batch several commands of a Redis pipeline. Each is attempted only once, because the sender can fall
+//! back to a smaller batch.
 
 use bytes::Bytes;
 
@@ -14,19 +14,21 @@ use crate::{
 };
 
 impl<E: Env> Front<E> {
-    /// The shard of each key, by the routes of one moment. So equal keys have the same shard.
+    /// Returns the shard of each key. All lookups use the same state of the route cache, so equal keys map to the same
+    /// shard.
     pub(crate) fn shards_of<'a>(&self, keys: impl Iterator<Item = &'a Bytes>) -> Vec<Option<ShardId>> {
         let routes = self.router.routes();
         keys.map(|key| routes.find_before(key).map(|route| route.shard.id)).collect()
     }
 
-    /// Whether the requests of this file take the caller's use of `key`.
+    /// Returns whether a command on `key` may be batched with others: the caller has permission, and the key is outside
+    /// the etcd layer's range.
     pub(crate) fn may_share_request(&self, key: &[u8], is_read: bool) -> bool {
         !is_reserved_key(key) && self.caller.demand_key(key, is_read).is_ok()
     }
 
-    /// Reads ascending keys once, without locks. The flag of a key asks for its value. It fails if the values have more
-    /// than `bytes_max`.
+    /// Reads the ascending `keys` in a single attempt, without locks. Each key's flag requests its value. Fails if the
+    /// values exceed `bytes_max`.
     pub(crate) async fn look_once(&self, keys: &[(Bytes, bool)], bytes_max: usize) -> Result<Looked, Error> {
         self.check_keys(keys.iter().map(|(key, _)| (key, false)), KEYS_MAX)?;
         refuse_reserved(keys.last().map(|(key, _)| key))?;
@@ -35,8 +37,9 @@ impl<E: Env> Front<E> {
         self.measured_on("txn", subject, bytes, self.transactions.look_once(keys, bytes_max)).await
     }
 
-    /// Tries a program once, and gives the results of the steps that are done: none after a conflict or a failed
-    /// condition. If it `is_stepwise`, each step is a write of its own, and the shard may stop after any of them.
+    /// Runs `program` in a single attempt, and returns the results of the completed steps, which are none after a
+    /// conflict or a failed condition. With `is_stepwise`, each step is a separate write, and the shard may stop after
+    /// any of them.
     pub(crate) async fn write_once(&self, program: Program, is_stepwise: bool) -> Result<Vec<StepResult>, Error> {
         let run = self.transactions.prepare(program, None, Length::Once, |program, uses| {
             refuse_reserved(uses.last().map(|(key, _)| *key))?;
@@ -47,7 +50,8 @@ impl<E: Env> Front<E> {
     }
 }
 
-/// The range of the etcd layer follows all other keys, and needs the guard of a single command.
+/// Rejects a batch with a key in the etcd layer's range, which only a single command can guard. That range sorts last,
+/// so checking `last_key` is enough.
 fn refuse_reserved(last_key: Option<&Bytes>) -> Result<(), Error> {
     if last_key.is_some_and(|key| is_reserved_key(key)) {
         return Err(Error::invalid("a key in the range of the etcd layer cannot share a request"));

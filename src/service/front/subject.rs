@@ -1,10 +1,10 @@
-//! The key and the size by which a request is [measured](super::measure).
+//! The key and size that are recorded when a request is [measured](super::measure).
 
 use bytes::Bytes;
 
 use crate::wire::{Answer, Exported, Op};
 
-/// The first key of a request, and the bytes of its keys and values.
+/// What the metrics record about a request: its first key, and the total bytes of its keys and values.
 #[derive(Default)]
 pub(super) struct Subject(pub Bytes, pub usize);
 
@@ -19,7 +19,7 @@ impl Subject {
     }
 }
 
-/// The bytes of keys and values in `answer`.
+/// Returns the total size of the keys and values in `answer`, in bytes.
 pub(super) fn answer_bytes(answer: &Answer) -> usize {
     match answer {
         Answer::Found(Some(found), _) => found.value.len(),

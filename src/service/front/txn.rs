@@ -1,7 +1,7 @@
-//! The transactions of clients.
+//! Runs clients' transactions.
 //!
-//! Invariant: rights and limits are checked for all keys before one is locked
-//! (test `bad_input_is_refused_and_locks_no_key`).
+//! Invariant: permissions and limits are checked for all keys before any is locked (test
+//! `bad_input_is_refused_and_locks_no_key`).
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,8 @@ use crate::{
     },
 };
 
-/// Bytes of a tool's transaction on the rows of the etcd layer, up to which it may use the reserve of a full disk.
+/// Maximum size in bytes of a tool's transaction on the etcd layer's rows that may use the reserve space of a full
+/// disk.
 const HEAD_BYTES_MAX: usize = 1 << 10;
 
 /// Keys that a transaction has locked. Dropping this value releases the locks.
@@ -30,18 +31,19 @@ pub struct LockedKeys<E: Env> {
 }
 
 impl<E: Env> Front<E> {
-    /// Runs a program. With an `id`, a copy of the request changes nothing, and gets the same results.
+    /// Runs `program` as a transaction. With an `id`, a retry of the request changes nothing and returns the same
+    /// results.
     pub fn transact(&self, program: Program, id: Option<WriteId>) -> impl Future<Output = Result<Ran, Error>> {
         self.transact_within(program, id, KEYS_MAX)
     }
 
-    /// Runs a program with up to [`Self::large_transaction_keys_max`] keys.
+    /// Runs `program` as a transaction with up to [`Self::large_transaction_keys_max`] keys.
     pub(crate) fn transact_large(&self, program: Program) -> impl Future<Output = Result<Ran, Error>> {
         self.transact_within(program, None, self.large_transaction_keys_max())
     }
 
-    /// The keys that a transaction of the Redis protocol may have. Its clients cannot divide a command and keep it
-    /// atomic.
+    /// Returns the maximum number of keys in a Redis transaction. The limit is higher than usual because a Redis client
+    /// cannot split a command without losing atomicity.
     pub(crate) fn large_transaction_keys_max(&self) -> usize {
         if self.router.lacks(ClusterVersion::SAFE_DEFAULTS) { KEYS_MAX } else { LARGE_KEYS_MAX }
     }
@@ -65,7 +67,8 @@ impl<E: Env> Front<E> {
 
     /// Runs a tool's program on the rows of the etcd layer.
     async fn transact_for_tool(&self, program: Program, id: Option<WriteId>) -> Result<Ran, Error> {
-        // A tool must write the head of a keyspace before it can delete the keyspace, and so cure a full disk.
+        // Let small programs use the disk reserve. To free a full disk, a tool must write a keyspace's head before it
+        // can delete the keyspace.
         let may_use_reserve = program.bytes() <= HEAD_BYTES_MAX;
         let steps = program.then.len();
         let program = fence_appliers(program);
@@ -82,7 +85,7 @@ impl<E: Env> Front<E> {
             }
         };
         let mut ran = self.guarded(may_write, || self.measured_on("txn", subject, encoded_bytes, request)).await?;
-        // The tool expects no results of the steps that were added.
+        // Drop the results of the steps that `fence_appliers` added, which the tool does not expect.
         if let Some(results) = ran.results.as_mut().filter(|_| ran.is_then) {
             results.truncate(steps);
         }
@@ -100,7 +103,8 @@ impl<E: Env> Front<E> {
         self.transactions.check_writes(program.bytes())
     }
 
-    /// Reads keys at one moment. The flag of a key asks for its value, and `wants_time` for [`Seen::unix_time`].
+    /// Reads `keys` atomically, without locking them. Each key's flag requests its value, and `wants_time` requests
+    /// [`Seen::unix_time`].
     pub async fn look(&self, keys: BTreeMap<Bytes, bool>, wants_time: bool) -> Result<BTreeMap<Bytes, Seen>, Error> {
         self.check_keys(keys.keys().map(|key| (key, false)), self.large_transaction_keys_max())?;
         let keys = Vec::from_iter(keys);
@@ -111,7 +115,7 @@ impl<E: Env> Front<E> {
         Ok(keys.into_iter().map(|(key, _)| key).zip(seen).collect())
     }
 
-    /// Locks keys, and reads them. Waits for keys that other transactions have locked.
+    /// Locks and reads the keys in `uses`. Waits for keys that other transactions have locked.
     pub async fn lock(&self, uses: BTreeMap<Bytes, KeyUse>) -> Result<LockedKeys<E>, Error> {
         self.check_keys(uses.iter().map(|(key, key_use)| (key, key_use.may_write)), self.large_transaction_keys_max())?;
         if uses.is_empty() {
@@ -126,7 +130,8 @@ impl<E: Env> Front<E> {
         Ok(LockedKeys { front: self.clone(), locks })
     }
 
-    /// As [`Self::lock`], for one row of the etcd layer that is to be written. It is no request of a client.
+    /// Locks one row of the etcd layer for writing. Unlike [`Self::lock`], this is an internal request, so it is
+    /// neither authorized nor measured.
     pub(super) async fn lock_for_layer(&self, key: Bytes) -> Result<LockedKeys<E>, Error> {
         Program::check_key(&key, self.limits.key_bytes_max).map_err(Error::invalid)?;
         self.router.demand_store()?;
@@ -134,8 +139,8 @@ impl<E: Env> Front<E> {
         Ok(LockedKeys { front: self.clone(), locks })
     }
 
-    /// Makes the edit of `write` if its key still has the `version` that it had at `revision`, and gives whether it
-    /// has. The next leader knows the outcome if the answer is lost.
+    /// Compare-and-swap: applies the write if its key still has the `version` that it had at `revision`, and returns
+    /// whether it did. If the response is lost, the next leader can report the outcome.
     pub(crate) async fn swap(
         &self,
         version: Option<u64>,
@@ -154,7 +159,8 @@ impl<E: Env> Front<E> {
         if is_guarded { self.guarded(true, send).await } else { send().await }
     }
 
-    /// Checks keys, each with whether it may be written.
+    /// Checks the caller's permissions and the limits on key count and length. Each key is paired with whether it may
+    /// be written.
     pub(super) fn check_keys<'a>(
         &self,
         mut keys: impl ExactSizeIterator<Item = (&'a Bytes, bool)> + Clone,
@@ -171,18 +177,19 @@ impl<E: Env> Front<E> {
 }
 
 impl<E: Env> LockedKeys<E> {
-    /// The keys as they were when they were taken. No client may learn of them before [`Self::commit`] has succeeded.
+    /// Returns the state of the keys at the time they were locked. It must not be shown to a client until
+    /// [`Self::commit`] has succeeded.
     pub fn seen(&self) -> &BTreeMap<Bytes, Seen> {
         &self.locks.seen
     }
 
-    /// Makes the changes, and releases all keys. Success also shows that the locks have lasted until now.
+    /// Applies `changes` and releases all locks. Success also proves that the locks were held throughout.
     pub async fn commit(self, changes: BTreeMap<Bytes, Change>) -> Result<(), Error> {
         self.front.measured("txn", self.front.transactions.commit(self.locks, changes)).await
     }
 }
 
-/// Whether one of these ascending keys lies in the range of the etcd layer.
+/// Returns whether any of the ascending `keys` lies in the etcd layer's range.
 fn ends_in_reserved<T>(keys: &[(Bytes, T)]) -> bool {
     keys.last().is_some_and(|(key, _)| is_reserved_key(key))
 }

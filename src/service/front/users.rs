@@ -1,5 +1,5 @@
-//! An administrator's changes of users. Each waits a bounded time until the running nodes know it, so that a client can
-//! use its new token at once.
+//! User management for administrators. Each change waits, up to a deadline, until the running nodes have it, so that a
+//! client can use its new token immediately.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -16,9 +16,9 @@ use crate::{
     wire::{ProphetRequest, Request, Response},
 };
 
-/// The interval at which a node is asked whether it knows of a change.
+/// Interval at which a node is polled for whether it has received a user change.
 const POLL: Duration = Duration::from_millis(20);
-/// The time for one such answer.
+/// Timeout for one poll of whether a node has received a user change.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl<E: Env> Admin<E> {
@@ -26,7 +26,8 @@ impl<E: Env> Admin<E> {
         Ok(self.router.users().await?.unwrap_or_default())
     }
 
-    /// Puts or removes the user `name`. Gives the nodes, each with whether it knows that by now.
+    /// Creates or replaces the user `name`, or removes it if `user` is `None`. Returns each node with whether it has
+    /// received the change.
     pub async fn change_user(&self, name: String, user: Option<User>) -> Result<Vec<NodeKnowledge>, Error> {
         let deadline = self.env.now() + self.limits.request_deadline;
         if let Some(user) = &user {
@@ -38,7 +39,7 @@ impl<E: Env> Admin<E> {
         Ok(self.spread_users(deadline).await)
     }
 
-    /// Changes a part of the user `name`, and gives the nodes as [`Self::change_user`] does.
+    /// Applies `edit` to the user `name`. Returns each node with whether it has received the change.
     pub async fn edit_user(&self, name: String, edit: UserEdit) -> Result<Vec<NodeKnowledge>, Error> {
         let deadline = self.env.now() + self.limits.request_deadline;
         self.router.demand_registered()?;
@@ -52,12 +53,13 @@ impl<E: Env> Admin<E> {
         Ok(self.spread_users(deadline).await)
     }
 
-    /// Lets all nodes fetch the users, and waits for them until `deadline`.
+    /// Makes all nodes fetch the current users, and waits for them until `deadline`. Returns each node with whether it
+    /// has them.
     async fn spread_users(&self, deadline: Instant) -> Vec<NodeKnowledge> {
         let left = || deadline.since(self.env.now());
         self.access.stale.notify_one();
         let stamp = async {
-            // The address book may lack a node that has just joined.
+            // Refresh the address book, which may lack a node that has just joined.
             self.router.status().await;
             loop {
                 if let Ok(stamp) = self.router.policy_stamp().await {
@@ -67,7 +69,7 @@ impl<E: Env> Admin<E> {
             }
         };
         let stamp = within(&self.env, left(), stamp).await;
-        // By their addresses, since a node with a new data folder answers in place of its old store.
+        // Deduplicate by address, because a node with a new data directory responds in place of its old store.
         let mut nodes = BTreeMap::new();
         for store in self.router.address_book().stores.values().filter(|store| !store.state.is_gone()) {
             nodes.insert(store.client_address.clone(), (store.id, store.name.clone()));
@@ -83,7 +85,7 @@ impl<E: Env> Admin<E> {
         join_all(answers).await
     }
 
-    /// Waits until the node at `address` has the policy with this stamp. False if it does not run.
+    /// Waits until the node at `address` has the policy with this `stamp`. Returns false if the node is down.
     async fn await_policy(&self, store: StoreId, address: &str, stamp: u64) -> bool {
         let rpc = self.router.rpc();
         loop {
@@ -95,10 +97,10 @@ impl<E: Env> Admin<E> {
         }
     }
 
-    /// Refuses a user that would gain or lose a shared keyspace of etcd's API without the command saying so.
+    /// Rejects a change that would implicitly add `user` to a shared etcd keyspace, or remove it from one.
     async fn check_keyspace(&self, user: &User) -> Result<(), Error> {
         if user.prefixes_apply {
-            // An older build would give this user the whole keyspace.
+            // An older build ignores this flag, and would grant the user the whole keyspace.
             return self.router.demand_version(ClusterVersion::SAFE_DEFAULTS);
         }
         if user.keyspace.is_some() {

@@ -1,4 +1,4 @@
-//! The state of the cluster, for a caller with the role viewer.
+//! Read-only access to the cluster's state, for callers with the viewer role.
 
 use std::{collections::BTreeSet, ops::Deref, sync::MutexGuard};
 
@@ -19,7 +19,7 @@ use crate::{
     wire::{DiskReport, DiskRequest, StoreInfo, StoreState},
 };
 
-/// A caller that may look at the cluster.
+/// A gateway whose caller has at least the viewer role, and so may inspect the cluster.
 #[derive(Clone)]
 pub(crate) struct Viewer<E: Env>(Front<E>);
 
@@ -32,18 +32,18 @@ impl<E: Env> Deref for Viewer<E> {
 }
 
 impl<E: Env> Viewer<E> {
-    /// Refuses a caller without the role.
+    /// Wraps `front`, or fails if its caller lacks the viewer role.
     pub fn new(front: Front<E>) -> Result<Viewer<E>, Error> {
         front.caller.demand(Role::Viewer)?;
         Ok(Viewer(front))
     }
 
-    /// The cluster: from Prophet if it answers soon, otherwise as it was last known.
+    /// Returns the cluster's status from Prophet, or the last known status if Prophet does not respond in time.
     pub async fn cluster_status(&self) -> ClusterStatus {
         let mut status = self.0.router.status().await;
-        // The counts of a store are those of its last heartbeat, which never changes for a dead one.
+        // Recompute the counts of dead stores from the routes. The counts in their last heartbeats would never change.
         for store in &mut status.stores {
-            // Prophet takes a while to miss a store, and a drain is over sooner.
+            // Ping a draining store directly, because a drain can finish before Prophet notices the missing heartbeats.
             let is_drained_dead = store.state == StoreState::Draining && self.0.router.is_silent(store.id);
             if store.is_silent() || store.state.is_gone() || is_drained_dead {
                 let held = status.routes.iter().filter(|route| route.shard.peer_on(store.id).is_some());
@@ -53,12 +53,12 @@ impl<E: Env> Viewer<E> {
         status
     }
 
-    /// The shards with a replica on this node, and the replicas out of service.
+    /// Returns the routes of this node's replicas, and all known quarantined replicas.
     pub async fn local_shards(&self) -> (Vec<ShardRoute>, BTreeSet<ReplicaId>) {
         self.0.router.local().await
     }
 
-    /// Diagnoses, and the telemetry of all nodes.
+    /// Returns the health checker, which diagnoses the cluster and collects the telemetry of all nodes.
     pub fn checker(&self) -> &HealthChecker<E> {
         &self.0.health
     }
@@ -71,27 +71,27 @@ impl<E: Env> Viewer<E> {
         self.0.router.operators().await
     }
 
-    /// The keyspaces of etcd's API.
+    /// Returns the statistics of all etcd keyspaces.
     pub async fn keyspaces(&self) -> Result<Vec<Keyspace>, Error> {
         self.0.all_keyspaces().await
     }
 
-    /// The reasons for the present state of a shard.
+    /// Returns Prophet's explanation of the current state of `shard`.
     pub async fn explain(&self, shard: ShardId) -> Result<Vec<String>, Error> {
         self.0.router.explain(shard).await
     }
 
-    /// The result that giving up these nodes would have.
+    /// Predicts the result of a recovery that gives up the `lost` nodes, without starting it.
     pub async fn preview_recovery(&self, lost: &[String]) -> Result<Preview, Error> {
         self.0.recovery.preview(lost).await
     }
 
-    /// This node's part in restores from snapshots.
+    /// Locks this node's state for a restore from volume snapshots.
     pub fn restore(&self) -> MutexGuard<'_, Restore> {
         self.0.status.restore()
     }
 
-    /// The report of each store on its disk.
+    /// Returns each store's disk report, or `None` for a store that does not respond.
     pub async fn disk_reports(&self) -> Vec<(StoreInfo, Option<DiskReport>)> {
         Verifier::new(self.0.router.clone()).reports(DiskRequest::Report).await
     }
