@@ -1,4 +1,4 @@
-//! Diagnoses the cluster: asks Prophet which nodes and shards there are, then asks each node for its state.
+//! Diagnoses the cluster: fetches the list of nodes and shards from Prophet, then polls each node for its state.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -18,14 +18,14 @@ use crate::{
     },
 };
 
-/// The time for Prophet. It is enough for some silent members and the leader's answer.
+/// Timeout for Prophet's response, long enough for a few members to time out before the leader responds.
 const PROPHET_PATIENCE: Duration = Duration::from_millis(3500);
-/// The time for another node.
+/// Timeout for another node's response.
 const PEER_PATIENCE: Duration = Duration::from_secs(1);
-/// The pauses before further looks at shards that seem to have trouble. A hand-over or a split is over by then.
+/// Delays before each recheck of shards that appear unhealthy. A leader transfer or a split finishes within this time.
 const LOOK_AGAIN: [Duration; 3] = [Duration::from_millis(20), Duration::from_millis(80), Duration::from_millis(200)];
 
-/// Checks the health of the cluster. Each check asks the nodes again, so there is no state between checks.
+/// Checks the health of the cluster. Each check polls the nodes again, so no state is kept between checks.
 pub(crate) struct HealthChecker<E: Env> {
     router: Router<E>,
 }
@@ -35,7 +35,7 @@ impl<E: Env> HealthChecker<E> {
         HealthChecker { router }
     }
 
-    /// The cluster's health, and which nodes may stop.
+    /// Diagnoses the cluster's health, including which nodes can safely be stopped.
     pub fn diagnose(&self) -> BoxFuture<'_, Diagnosis> {
         Box::pin(async move {
             let began = self.router.env().now();
@@ -66,12 +66,12 @@ impl<E: Env> HealthChecker<E> {
         })
     }
 
-    /// The part of a diagnosis that says which shards of `cluster` serve. Only the stores are asked for it, so its other
-    /// findings mean nothing.
+    /// Diagnoses only which shards of `cluster` are available. Only the stores are polled, so the other findings in the
+    /// result are meaningless.
     pub fn diagnose_shards<'a>(&'a self, cluster: &'a ClusterStatus) -> BoxFuture<'a, Diagnosis> {
         Box::pin(async move {
             let began = self.router.env().now();
-            // No store answers a node that is not registered.
+            // Poll nobody if this node is not registered, because no store would respond.
             let (routes, stores) = match cluster.store.is_none() {
                 true => Default::default(),
                 false => (cluster.routes.clone(), self.stores_to_call(cluster.stores.clone())),
@@ -95,7 +95,7 @@ impl<E: Env> HealthChecker<E> {
         })
     }
 
-    /// Asks the stores again while the `diagnosis` has trouble that may pass, and that `matters`.
+    /// Polls the stores again while `diagnosis` shows problems that may be transient and `matters` returns true.
     async fn look_again(&self, diagnosis: &mut Diagnosis, began: Instant, matters: fn(&Diagnosis) -> bool) {
         for pause in LOOK_AGAIN {
             let stores = diagnosis.to_ask_again();
@@ -108,7 +108,7 @@ impl<E: Env> HealthChecker<E> {
         }
     }
 
-    /// The counts of requests of each store that is in use; `None` for one that does not answer.
+    /// Returns the request counts of each active store, or `None` for a store that does not respond.
     pub fn traffic(&self) -> BoxFuture<'_, Vec<(StoreId, Option<Traffic>)>> {
         Box::pin(async move {
             let mut stores: Vec<StoreInfo> = self.router.address_book().stores.values().cloned().collect();
@@ -129,7 +129,7 @@ impl<E: Env> HealthChecker<E> {
         })
     }
 
-    /// The origin of the load of each store that is in use, likewise.
+    /// Returns the top sources of load on each active store, or `None` for a store that does not respond.
     pub fn tops(&self) -> BoxFuture<'_, Vec<(StoreInfo, Option<Top>)>> {
         Box::pin(async move {
             let mut stores: Vec<StoreInfo> = self.router.address_book().stores.values().cloned().collect();
@@ -145,7 +145,7 @@ impl<E: Env> HealthChecker<E> {
         })
     }
 
-    /// The requests in a second to each shard, over the nodes that answer.
+    /// Returns the requests per second for each shard, summed over the nodes that respond.
     pub fn shard_loads(&self) -> BoxFuture<'_, BTreeMap<ShardId, f64>> {
         Box::pin(async move {
             let mut stores: Vec<StoreInfo> = self.router.address_book().stores.values().cloned().collect();
@@ -168,8 +168,8 @@ impl<E: Env> HealthChecker<E> {
         })
     }
 
-    /// Copies new records from the `count` stores that follow this node's own by their ids, and says of each store
-    /// whether it has answered.
+    /// Merges new telemetry records from the `count` stores whose ids follow this node's. Returns each of those stores
+    /// with whether it responded.
     pub fn copy_telemetry<'a>(
         &'a self,
         telemetry: &'a Telemetry,
@@ -191,7 +191,8 @@ impl<E: Env> HealthChecker<E> {
         })
     }
 
-    /// The other stores in use, as a ring that begins behind this node's own. A node without a store may ask none.
+    /// Returns the other active stores in id order, starting after this node's and wrapping around. Empty if this node
+    /// has no store, because it may not query peers then.
     fn other_stores(&self) -> Vec<StoreInfo> {
         let own = self.router.store();
         let mut stores: Vec<StoreInfo> = self.router.address_book().stores.values().cloned().collect();
@@ -204,7 +205,7 @@ impl<E: Env> HealthChecker<E> {
         self.router.rpc().patience(PEER_PATIENCE)
     }
 
-    /// Asks Prophet for a part of the diagnosis that may stay out.
+    /// Requests an optional part of the diagnosis from Prophet. Returns `None` if Prophet is unavailable or slow.
     async fn ask_for_part(&self, has_prophet: bool, request: ProphetRequest) -> Option<ProphetReply> {
         if !has_prophet {
             return None;
@@ -219,7 +220,7 @@ impl<E: Env> HealthChecker<E> {
         }
     }
 
-    /// The locks that last too long, from all nodes that answer in time.
+    /// Collects the locks that have been held too long, from all nodes that respond in time.
     async fn long_locks(&self) -> Vec<LongLock> {
         let answers = self.router.store_addresses().into_iter().map(async |address| {
             match self.router.rpc().call(Channel::Client, &address, Request::LongLocks, self.peer_patience()).await {
@@ -237,7 +238,7 @@ impl<E: Env> HealthChecker<E> {
         }
     }
 
-    /// The time of the last backup, or of its last point.
+    /// Fetches the time of the last backup or of the last restore point from Prophet, depending on `request`.
     async fn time_of(&self, has_prophet: bool, request: ProphetRequest) -> Option<u64> {
         match self.ask_for_part(has_prophet, request).await {
             Some(ProphetReply::LastBackup(time)) => time,
@@ -245,7 +246,7 @@ impl<E: Env> HealthChecker<E> {
         }
     }
 
-    /// Prophet's part.
+    /// Fetches Prophet's view of the cluster for a health check.
     async fn oversee(&self) -> Result<Oversight, String> {
         if self.router.store().is_none() {
             self.router.prophet().ask(ProphetRequest::Settings).await?;
@@ -257,7 +258,7 @@ impl<E: Env> HealthChecker<E> {
         }
     }
 
-    /// Calls the nodes that Prophet has named, or those that this node remembers.
+    /// Polls the nodes that Prophet listed, or those in the address book if Prophet did not respond.
     async fn call_all(&self, oversight: Result<Oversight, String>) -> RollCall {
         let prophet_cause = oversight.as_ref().err().cloned();
         let Roster { leader, settings, routes, stores, members, silent } = match oversight {
@@ -285,10 +286,10 @@ impl<E: Env> HealthChecker<E> {
         RollCall { leader, prophet_cause, settings, stores, members, routes, unreachable, new_folders, disks, slow }
     }
 
-    /// Those of `stores` that are in use.
+    /// Returns the `stores` that are neither removed nor lost, with this node's own address brought up to date.
     fn stores_to_call(&self, mut stores: Vec<StoreInfo>) -> Vec<StoreInfo> {
         stores.retain(|store| !store.state.is_gone());
-        // A node that has moved is listed at its old address until Prophet has its heartbeat.
+        // Prophet lists a node that has moved at its old address until it receives the node's next heartbeat.
         if let Some(own) = stores.iter_mut().find(|store| store.id == self.router.store()) {
             own.client_address = self.router.rpc().own_address().into();
         }
@@ -296,7 +297,8 @@ impl<E: Env> HealthChecker<E> {
     }
 
     async fn call_stores(&self, stores: Vec<StoreInfo>) -> Vec<(StoreInfo, Answer)> {
-        // A node that came back with an empty folder is a new store at the old address.
+        // A node that restarted with an empty data directory is a new store at the old address, so only the last store
+        // there counts as present.
         let last: BTreeMap<String, StoreId> =
             stores.iter().map(|info| (info.client_address.clone(), info.id)).collect();
         let answers = stores.into_iter().map(async |info| {
@@ -311,7 +313,8 @@ impl<E: Env> HealthChecker<E> {
         join_all(answers).await
     }
 
-    /// A member that knows no leader has lost touch, or its data folder.
+    /// Checks whether a Prophet member takes part in its group. A member that knows no leader is disconnected or has
+    /// lost its data directory. `is_missed` is set if Prophet's leader gets no messages from it.
     async fn call_member(&self, member: &MemberInfo, is_missed: bool) -> MemberAnswer {
         let (request, store) = (Request::Prophet(ProphetRequest::Settings), self.router.store());
         let own = self.router.address_book().stores.get(&store).map(|store| store.node);
@@ -320,21 +323,22 @@ impl<E: Env> HealthChecker<E> {
                 MemberAnswer::TakesPart
             }
             Ok(_) => MemberAnswer::Apart,
-            // A leader without a majority holds its answer back, also from its own node.
+            // A leader without a quorum does not respond, even to its own node. That node is evidently running, so the
+            // member is only disconnected.
             Err(_) if own == Some(member.node) => MemberAnswer::Apart,
             Err(_) => MemberAnswer::Missing,
         }
     }
 }
 
-/// The nodes and shards that a check expects to find.
+/// The nodes and shards that a health check expects to find.
 struct Roster {
     leader: Leader,
     settings: Option<ClusterSettings>,
     routes: Vec<ShardRoute>,
     stores: Vec<StoreInfo>,
     members: Vec<MemberInfo>,
-    /// The members that Prophet's leader does not hear, each with the length of its silence.
+    /// The members from which Prophet's leader receives no messages, each with the time since the last one.
     silent: Vec<(ReplicaId, Duration)>,
 }
 
@@ -345,7 +349,7 @@ impl Roster {
         Roster { leader, settings: Some(settings), routes, stores, members, silent: silent_members }
     }
 
-    /// The roster from this node's own knowledge, when Prophet has not answered for `silence`.
+    /// Builds the roster from this node's address book, because Prophet has not responded for the duration `silence`.
     fn remembered(known: AddressBook, routes: Vec<ShardRoute>, silence: Option<Duration>) -> Roster {
         let AddressBook { settings, stores, members, .. } = known;
         let stores = stores.into_values().map(|store| StoreInfo { heard_ms_ago: None, ..store }).collect();

@@ -1,7 +1,8 @@
-//! Protocols that a node coordinates across shards or nodes: cuts (consistent snapshots), recovery and health checks.
-//! Each is a type that owns its state and sends its requests through the [`crate::router::Router`].
+//! Protocols that one node coordinates across shards or nodes: consistent snapshots, recovery and health checks. Each
+//! is a type that owns its state and sends requests through the [`crate::router::Router`].
 //!
-//! They are rare. Their entry points return boxed futures, which keeps their state out of the futures of all callers.
+//! These protocols run rarely. Their entry points return boxed futures, so that their state does not enlarge the
+//! futures of all callers.
 
 pub mod cut;
 pub mod health;

@@ -1,5 +1,5 @@
-//! Lets all stores read their data, and compares their replicas. The stores keep the progress, so any node can ask for
-//! it.
+//! Makes all stores verify their data, and compares replicas. The stores track the progress themselves, so any node can
+//! query it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,35 +16,37 @@ use crate::{
     wire::{DiskReply, DiskReport, DiskRequest, Leaderless, ReplicaHashes, Request, Response, StoreInfo},
 };
 
-/// The time for another node.
+/// Timeout for another node's response.
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
-/// The interval at which the progress is looked at.
+/// Interval at which the stores are polled for the progress of a verification.
 const POLL_EVERY: Duration = Duration::from_millis(500);
-/// Looks after the last scrub for which the stores may still repair what they have found.
+/// Number of extra polls after the last scrub has finished, which give the stores time to repair the corruption they
+/// found.
 const REPAIR_POLLS: u32 = 10;
-/// Under load a replica may lag so far that it has no index in common with the others. It is asked again for this time,
-/// with this pause, until it has reached an index at which they were asked before.
+/// How long a comparison keeps polling for hashes. Under load, a replica may lag so far that it shares no log index
+/// with the others, until it reaches an index that they reported earlier.
 const COMPARISON_TIME: Duration = Duration::from_secs(3);
+/// Delay between two polls for replica hashes.
 const COMPARISON_PAUSE: Duration = Duration::from_millis(100);
 
-/// The result of a comparison of all replicas.
+/// The result of comparing the state hashes of each shard's replicas.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Comparison {
-    /// Shards whose voters have all sent their hashes, and whose replicas have the same state.
+    /// Shards whose voters have all reported hashes, and whose replicas have the same state.
     pub equal: BTreeSet<ShardId>,
     /// Shards with two replicas that differ at the same index.
     pub different: BTreeSet<ShardId>,
-    /// Shards with a voter that has sent no hashes, or with replicas that have no index in common with the others.
+    /// Shards with a voter that reported no hashes, or with replicas that share no log index with the others.
     pub undecided: BTreeSet<ShardId>,
 }
 
-/// The stores of each shard's voters.
+/// For each shard, the stores that hold its voters.
 type Voters = BTreeMap<ShardId, BTreeSet<StoreId>>;
 
-/// The hashes of all looks at the shards that are still undecided, by index and store.
+/// The hashes collected so far for the undecided shards, by shard, log index and store.
 type Hashes = BTreeMap<ShardId, BTreeMap<u64, BTreeMap<StoreId, u64>>>;
 
-/// Asks the stores about their disks.
+/// Queries the stores for disk reports, and coordinates data verification and replica comparison.
 pub(crate) struct Verifier<E: Env> {
     router: Router<E>,
 }
@@ -54,7 +56,7 @@ impl<E: Env> Verifier<E> {
         Verifier { router }
     }
 
-    /// The rows that the stores which answer have kept of former replicas.
+    /// Returns the orphaned ranges of each responding store: the rows that it has kept from former replicas.
     pub async fn remnants(&self) -> Vec<(StoreInfo, Vec<Leaderless>)> {
         let answers = self.ask(DiskRequest::Remnants).await.into_iter();
         let kept = answers.filter_map(|(store, reply)| match reply? {
@@ -64,7 +66,7 @@ impl<E: Env> Verifier<E> {
         kept.collect()
     }
 
-    /// Sends `request` to each store in use, unless some nodes do not know it.
+    /// Sends a disk `request` to each active store, and returns its reply, or `None` if it does not respond.
     async fn ask(&self, request: DiskRequest) -> Vec<(StoreInfo, Option<DiskReply>)> {
         let reply = |(info, response)| match response {
             Some(Response::Disk(reply)) => (info, Some(reply)),
@@ -76,7 +78,8 @@ impl<E: Env> Verifier<E> {
     async fn call_stores(&self, request: Request) -> Vec<(StoreInfo, Option<Response>)> {
         let mut stores: Vec<StoreInfo> = self.router.address_book().stores.values().cloned().collect();
         stores.retain(|info| !info.state.is_gone());
-        // A node that came back with an empty folder is a new store at the old address.
+        // Keep only the newest store per address: a node that restarted with an empty data directory is a new store at
+        // the old address.
         let last: BTreeMap<_, _> = stores.into_iter().map(|info| (info.client_address.clone(), info)).collect();
         let answers = last.into_values().map(async |info| {
             let rpc = self.router.rpc();
@@ -87,7 +90,8 @@ impl<E: Env> Verifier<E> {
         join_all(answers).await
     }
 
-    /// The voters on stores in use, as the shards' own replicas name them. This node's routes may be out of date.
+    /// Returns each shard's voters on active stores, as reported by the replicas themselves. This node's cached routes
+    /// may be stale.
     async fn voters(&self) -> Voters {
         let mut shards: Vec<Shard> = Vec::new();
         for (_, response) in self.call_stores(Request::Checkup).await {
@@ -105,7 +109,7 @@ impl<E: Env> Verifier<E> {
         shards.iter().map(|shard| (shard.id, stores(shard))).collect()
     }
 
-    /// The reports with which the stores answer `request`; `None` for a store that does not.
+    /// Sends `request` to each active store, and returns its disk report, or `None` if it does not respond.
     pub fn reports(&self, request: DiskRequest) -> BoxFuture<'_, Vec<(StoreInfo, Option<DiskReport>)>> {
         Box::pin(async move {
             let report = |(info, reply)| match reply {
@@ -116,8 +120,8 @@ impl<E: Env> Verifier<E> {
         })
     }
 
-    /// Waits until all stores that answer have read their data, except for those with a damaged file, and gives them.
-    /// Fails if one of them stops answering, or finds damage that it cannot repair.
+    /// Starts a verification on all responding stores, waits for it to finish, and returns the verified stores. Stores
+    /// with a corrupt file are skipped. Fails if a store stops responding, or finds corruption that it cannot repair.
     pub async fn verify_all(&self) -> Result<BTreeSet<StoreId>, String> {
         let begun = self.reports(DiskRequest::Verify).await.into_iter().filter_map(|(_, report)| report);
         let awaited: BTreeSet<_> =
@@ -147,7 +151,7 @@ impl<E: Env> Verifier<E> {
         }
     }
 
-    /// Compares the replicas of all shards of which a store reports one.
+    /// Compares the replicas of every shard that at least one store reports.
     pub fn compare(&self) -> BoxFuture<'_, Comparison> {
         Box::pin(async move {
             let mut comparison = Comparison::default();
@@ -156,7 +160,8 @@ impl<E: Env> Verifier<E> {
             loop {
                 let mut look = Vec::new();
                 let (replies, voters) = join(self.ask(DiskRequest::Hashes), self.voters()).await;
-                // Another look helps only replicas that lag, and would wait for a silent store again.
+                // Stop if a store did not respond. Polling again only helps lagging replicas, and would wait for the
+                // same timeout again.
                 let is_last = replies.iter().any(|(_, reply)| reply.is_none());
                 for (store, reply) in replies {
                     if let Some(DiskReply::Hashes(replicas)) = reply {
@@ -174,7 +179,7 @@ impl<E: Env> Verifier<E> {
 }
 
 impl Comparison {
-    /// Adds one look at all replicas, which is compared with the `earlier` ones too.
+    /// Adds one poll of all replicas' hashes, and compares them with each other and with those from `earlier` polls.
     fn add(&mut self, look: Vec<(StoreId, ReplicaHashes)>, voters: &Voters, earlier: &mut Hashes) {
         let mut stores_by_shard: BTreeMap<ShardId, BTreeSet<StoreId>> = BTreeMap::new();
         for (store, ReplicaHashes { shard, hashes }) in look {
@@ -204,7 +209,8 @@ impl Comparison {
     }
 }
 
-/// Whether shared indexes link each of `stores` to all the others. Two pairs that agree among themselves may still differ.
+/// Returns whether all `stores` are transitively linked by shared log indexes. Two pairs of replicas that each agree
+/// may still differ from each other.
 fn are_connected(stores: &BTreeSet<StoreId>, by_index: &BTreeMap<u64, BTreeMap<StoreId, u64>>) -> bool {
     let mut linked: BTreeSet<StoreId> = stores.first().copied().into_iter().collect();
     for _ in stores {
@@ -221,10 +227,10 @@ fn are_connected(stores: &BTreeSet<StoreId>, by_index: &BTreeMap<u64, BTreeMap<S
 mod tests {
     use super::*;
 
-    /// Each replica is a shard, a store, and its indexes with their hashes.
+    /// One poll's results. Each replica is given as its shard, its store, and its pairs of log index and hash.
     type Look<'a> = &'a [(u64, u64, &'a [(u64, u64)])];
 
-    /// The voters are the stores 1 and 2.
+    /// Runs a comparison over `looks`, with stores 1 and 2 as the voters of every shard.
     fn compare(looks: &[Look]) -> Comparison {
         let voters = Voters::from([1, 2, 3].map(|shard| (ShardId(shard), [StoreId(1), StoreId(2)].into())));
         let (mut found, mut earlier) = (Comparison::default(), Hashes::new());
@@ -237,7 +243,7 @@ mod tests {
         found
     }
 
-    /// The first shard is equal, the second one differs, and the third one is undecided.
+    /// Returns a result in which shard 1 is equal, shard 2 differs and shard 3 is undecided.
     fn one_of_each() -> Comparison {
         let [equal, different, undecided] = [1, 2, 3].map(|id| BTreeSet::from([ShardId(id)]));
         Comparison { equal, different, undecided }

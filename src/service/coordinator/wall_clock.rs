@@ -1,4 +1,4 @@
-//! The time of day by a majority of the cluster's nodes, so that one wrong clock cannot end TTLs early.
+//! Determines the wall-clock time from a majority of the nodes, so that one wrong clock cannot expire TTLs early.
 
 use std::time::Duration;
 
@@ -12,11 +12,11 @@ use crate::{
     wire::{Request, Response, StoreInfo},
 };
 
-/// The time for a node to answer.
+/// Timeout for reading another node's wall clock.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The highest Unix time in milliseconds that the wall clocks of a majority of the stores have reached. `None` if no
-/// majority answers, or if the cluster's version does not have this request.
+/// Returns the highest Unix time in milliseconds that the wall clocks of a majority of the stores have reached. Returns
+/// `None` if no majority responds, or if the cluster version is too old for this request.
 pub async fn earliest_of_cluster<E: Env>(router: &Router<E>) -> Option<u64> {
     if !router.knows(ClusterVersion::SAFE_DEFAULTS) {
         return None;

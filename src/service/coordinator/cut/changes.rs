@@ -1,4 +1,4 @@
-//! Asks the stores what has changed between two cuts, for a continuous backup.
+//! Queries the stores for the changes between two consistent snapshots, for a continuous backup.
 
 use bytes::Bytes;
 
@@ -11,18 +11,19 @@ use crate::{
     wire::{ChangedKeys, CutId, CutPage, CutReply, CutStep, PieceRevision, PieceTime},
 };
 
-/// The state of all shards in a cut.
+/// The revisions and locked keys of all shards in a consistent snapshot.
 pub(crate) struct CutRevisions {
-    /// The stores that have the cut.
+    /// The stores that hold the snapshot.
     pub stores: Vec<(StoreId, Incarnation)>,
-    /// They cover all keys, ascending, and each names all its locked keys.
+    /// The revision and all locked keys of each shard, in key order. The shards cover the whole key space.
     pub pieces: Vec<PieceRevision>,
-    /// Of the pieces that have a stamp.
+    /// The times of the shards that have a timestamp.
     pub times: Vec<PieceTime>,
 }
 
 impl<E: Env> CutCoordinator<E> {
-    /// Each store that is asked keeps the keys of its changes from now on, also if it has no part in this cut.
+    /// Returns the revisions and locked keys of all shards in a consistent snapshot. Every queried store starts to
+    /// retain the keys of its later changes, even if it holds no part of this snapshot.
     pub async fn revisions(&self, cut: CutId) -> Result<CutRevisions, Error> {
         self.router.demand_registered()?;
         let patience = self.router.rpc().patience(PATIENCE);
@@ -42,7 +43,7 @@ impl<E: Env> CutCoordinator<E> {
             all.times.extend(times);
         }
         all.pieces.sort_by(|one, other| one.range.start.cmp(&other.range.start));
-        // Two addresses may lead to one store.
+        // Remove duplicates, because two addresses may lead to the same store.
         all.pieces.dedup();
         if !KeyRange::all().without(all.pieces.iter().map(|piece| piece.range.clone()).collect()).is_empty() {
             let silent = Error::new(Cause::Unavailable, "a store that has a part of the cut does not answer");
@@ -62,7 +63,8 @@ impl<E: Env> CutCoordinator<E> {
         Ok(all)
     }
 
-    /// `range` lies in one piece.
+    /// Returns the first keys in `range` that changed between the revision `after` and a consistent snapshot. `range`
+    /// must lie within one shard view.
     pub async fn changed_keys(&self, cut: CutId, range: KeyRange, after: u64) -> Result<ChangedKeys, Error> {
         self.router.demand_registered()?;
         match self.ask_piece(cut, &range.start.clone(), CutStep::ChangedKeys { range, after }).await? {
@@ -71,7 +73,8 @@ impl<E: Env> CutCoordinator<E> {
         }
     }
 
-    /// As [`Self::page`], for ascending `keys`, of which there is at least one.
+    /// Reads the rows of `keys` from one shard of a consistent snapshot, like [`Self::page`]. `keys` must be ascending
+    /// and not empty.
     pub async fn rows(&self, cut: CutId, keys: Vec<Bytes>, bytes_max: u32) -> Result<CutPage, Error> {
         self.router.demand_registered()?;
         match self.ask_piece(cut, &keys[0].clone(), CutStep::Rows { keys, bytes_max }).await? {

@@ -1,9 +1,10 @@
-//! Makes cuts, and reads their pages. A node keeps nothing that a cut needs: the stores name their pieces to any node.
+//! Takes consistent snapshots and reads their pages. The coordinating node holds no essential state: any node can query
+//! the stores for their shard views, which are the snapshot's parts for the individual shards.
 //!
 //! Invariants:
-//! - only stores count whose pauses have all begun before the first of them ends (check T);
-//! - a locked key has its transaction's write if the primary lock is committed in the cut. So a cut splits no
-//!   transaction, and waits for none (check T).
+//! - a snapshot uses only stores whose write pauses all began before the first of them ended (check T);
+//! - a locked key shows its transaction's write if the primary lock is committed in the snapshot. So a snapshot never
+//!   shows part of a transaction, and never waits for one (check T).
 
 mod changes;
 mod pause;
@@ -37,21 +38,22 @@ use pause::{Pacing, Refused};
 use pieces::{KnownCuts, Pieces};
 use shared::Hosting;
 
-/// The time for a store to name its pieces.
+/// Timeout for a store's response to a short snapshot step, such as listing its shard views.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// The pause before a second try. It doubles up to a second.
+/// Initial delay before retrying a consistent snapshot, doubled up to [`RETRY_MAX`].
 const RETRY_MIN: Duration = Duration::from_millis(30);
 const RETRY_MAX: Duration = Duration::from_secs(1);
 
-/// Makes and reads the cuts (consistent snapshots) of a node's clients. Cheap to clone.
+/// Takes and reads consistent snapshots for a node's clients. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct CutCoordinator<E: Env> {
     router: Router<E>,
     known: Arc<Mutex<KnownCuts>>,
     pacing: Arc<Mutex<Pacing>>,
     hosting: Arc<Mutex<Hosting>>,
-    /// `limits.cut-pause-max` of this node, and the longest pause that a slow cluster may get.
+    /// The length of a write pause in a fast cluster: this node's `limits.cut-pause-max`.
     pause_usual: Duration,
+    /// The upper limit to which the write pause may grow in a slow cluster.
     pause_max: Duration,
 }
 
@@ -86,14 +88,15 @@ impl<E: Env> CutCoordinator<E> {
         join_all(addresses.iter().map(|address| self.step_store(address, cut, step.clone(), patience))).await
     }
 
-    /// Sends a step whose answers are not needed.
+    /// Sends `step` to the stores at `addresses` in the background, and ignores the responses.
     fn send_step(&self, addresses: Vec<String>, cut: CutId, step: CutStep) {
         let cuts = self.clone();
         let send = async move { drop(cuts.step_stores(&addresses, cut, step, PATIENCE).await) };
         self.router.env().spawn("step of a cut", send);
     }
 
-    /// The pieces that these stores name, and whether all have answered.
+    /// Sends `step` to the stores at `addresses`. Returns the shard views that they report, and whether all of them
+    /// responded.
     async fn gather_pieces(&self, addresses: &[String], cut: CutId, step: CutStep) -> (Pieces, bool) {
         let replies =
             self.step_stores(addresses, cut, step, self.router.rpc().patience(PATIENCE + self.pause_usual)).await;
@@ -101,7 +104,8 @@ impl<E: Env> CutCoordinator<E> {
         (Pieces::new(addresses, replies), have_all_answered)
     }
 
-    /// Makes a cut of `user` that has these keys at least. That of an administrator goes before all others.
+    /// Takes a consistent snapshot owned by `user` that covers at least the `needed` keys, retrying until the request
+    /// deadline. An administrator's snapshot has priority.
     pub fn begin<'a>(
         &'a self,
         needed: &'a KeyRange,
@@ -123,7 +127,8 @@ impl<E: Env> CutCoordinator<E> {
         })
     }
 
-    /// Waits for the next try of a cut, unless that would end after the `deadline`. The last one has failed for `why`.
+    /// Sleeps before the next snapshot attempt. Fails with `why`, the last attempt's error, if the next one could not
+    /// finish before `deadline`.
     async fn back_off(&self, backoff: &mut Backoff, deadline: Instant, why: &str) -> Result<(), Error> {
         let wait = self.router.rng().jitter(backoff.next_delay());
         if self.router.env().now() + wait + self.shortest_pause() >= deadline {
@@ -152,7 +157,7 @@ impl<E: Env> CutCoordinator<E> {
         Ok(cut)
     }
 
-    /// Whether no store that answers has the cut.
+    /// Returns whether the consistent snapshot has expired or was released on every store that responds.
     pub async fn is_over(&self, cut: CutId) -> bool {
         let replies = self
             .step_stores(&self.router.store_addresses(), cut, CutStep::Pieces, self.router.rpc().patience(PATIENCE))
@@ -160,13 +165,14 @@ impl<E: Env> CutCoordinator<E> {
         replies.iter().flatten().all(|reply| matches!(reply, CutReply::Over))
     }
 
-    /// Lets the stores give up their views.
+    /// Releases a consistent snapshot, so that the stores free their views.
     pub fn end(&self, cut: CutId) {
         lock(&self.known).remove(cut);
         self.send_step(self.router.store_addresses(), cut, CutStep::End);
     }
 
-    /// The address of the store that has `key` in the cut.
+    /// Returns the address of the store that holds `key` in the consistent snapshot. Also keeps the snapshot alive on
+    /// all stores.
     async fn store_in_cut(&self, cut: CutId, key: &[u8]) -> Result<String, Error> {
         let known = lock(&self.known).touch(cut, key, self.router.env().now());
         if let Some((address, is_due)) = known {
@@ -198,7 +204,7 @@ impl<E: Env> CutCoordinator<E> {
         }
     }
 
-    /// The page of the piece with which a scan of `range` begins, as its store has it.
+    /// Reads the first page of `range` from one shard view, as stored and without resolving locks.
     async fn stored_page(
         &self,
         cut: CutId,
@@ -222,7 +228,8 @@ impl<E: Env> CutCoordinator<E> {
                 return Err(Error::unexpected_reply("a cut"));
             };
             if order == Order::Descending && *part.start < *page.end && part.reaches_beyond(&page.end) {
-                // This node has not known the pieces. It does now, unless their stores are silent.
+                // The range extends into a later shard that this node did not know. Continue there; the shard views are
+                // cached by now, unless their stores did not respond.
                 part.start = page.end.into();
                 continue;
             }
@@ -234,8 +241,8 @@ impl<E: Env> CutCoordinator<E> {
         }
     }
 
-    /// The first rows of `range` in `order`, as far as one shard had them in the cut. Each row has a content, and no
-    /// writer.
+    /// Reads the first rows of `range` in `order` from one shard of a consistent snapshot. Locks are resolved, so each
+    /// row has `content` and no `writer`.
     pub fn page(
         &self,
         cut: CutId,
@@ -247,7 +254,7 @@ impl<E: Env> CutCoordinator<E> {
         self.page_with(cut, ScanDetail::Values, range, order, rows_max, bytes_max)
     }
 
-    /// As [`Self::page`]. Unless `detail` has values, any value in the page may be empty.
+    /// Reads a page like [`Self::page`]. Values may be empty unless `detail` requests them.
     pub fn page_with(
         &self,
         cut: CutId,
@@ -264,7 +271,8 @@ impl<E: Env> CutCoordinator<E> {
         })
     }
 
-    /// Gives each locked row of a stored `page` the content that its primary lock decides, and drops the missing keys.
+    /// Resolves each locked row in `page` according to its transaction's primary lock, and drops the rows without a
+    /// value.
     async fn resolve_locks(
         &self,
         cut: CutId,
@@ -291,7 +299,8 @@ impl<E: Env> CutCoordinator<E> {
                     content = changed(content, change);
                 }
             }
-            // The writes may be longer than the rows that the store has counted.
+            // Enforce the byte limit again, because the committed values may be larger than those that the store
+            // counted.
             let length = key.len() + content.as_ref().map_or(0, |(value, _)| value.len());
             if bytes > 0 && bytes + length > bytes_max as usize {
                 page.next = Some(order.position_of(key));
@@ -304,7 +313,7 @@ impl<E: Env> CutCoordinator<E> {
     }
 }
 
-/// A value with the rest of its TTL, after `change`.
+/// Applies `change` to an `old` value and its remaining TTL. Returns `None` if the key does not exist afterwards.
 fn changed(old: Option<(Bytes, Option<u64>)>, change: &Change) -> Option<(Bytes, Option<u64>)> {
     let left = |ttl: &Ttl| ttl.expiry(old.as_ref().and_then(|(_, left)| *left), 0);
     match change {

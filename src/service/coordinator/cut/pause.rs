@@ -1,4 +1,5 @@
-//! One try of a cut: the stores pause their writes, and go on. Its outcome sets the length of the next pause.
+//! One attempt at a consistent snapshot, in which the stores pause their writes and then resume. The outcome determines
+//! the length of the next pause.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -14,40 +15,41 @@ use crate::{
     wire::{CutId, CutReply, CutStep},
 };
 
-/// A pause that was too short grows by this factor. The stores rest after each pause, so few tries fit. A pause that
-/// has worked stays this many times as long as the slowest store has needed.
+/// Factor by which a write pause grows after it was too short. It is large because the cooldown after each pause leaves
+/// time for few attempts. A successful pause does not shrink below this multiple of the slowest store's response time.
 const PAUSE_GROWTH: u32 = 4;
 
-/// What this node has learnt from its earlier cuts.
+/// What this node has learned about write pauses from its earlier consistent snapshots.
 #[derive(Default)]
 pub(super) struct Pacing {
-    /// The length that the last pauses have needed.
+    /// The pause length that recent attempts needed.
     pause: Duration,
-    /// The stores that have not answered the last pause.
+    /// The addresses of the stores that did not acknowledge the last pause in time.
     silent: Vec<String>,
 }
 
-/// The reason why a store has not paused.
+/// Why a store refused to pause its writes.
 pub(super) enum Refused {
     Later(String),
-    /// See [`CutReply::UseShared`].
+    /// All pauses are reserved for shared snapshots; see [`CutReply::UseShared`].
     UseShared,
 }
 
-/// The result of a pause that no store has refused. It may lack pieces.
+/// The result of a write pause that no store refused. The snapshot may still lack some shards.
 pub(super) struct Taken {
     pub pieces: Pieces,
-    /// The stores that have paused in time.
+    /// The addresses of the stores that paused in time.
     pub stores: Vec<String>,
     silent: Vec<String>,
     pause: Duration,
-    /// The longest wait for a store that lives.
+    /// The longest wait for a responsive store to acknowledge the pause.
     slowest: Duration,
 }
 
 impl Taken {
-    /// Whether a longer pause may bring more pieces. After half of its pause a store answers without the shards whose
-    /// writes are still under way. Its clock may be a little faster than this one.
+    /// Returns whether a longer pause might capture more shards. Halfway through its pause, a store responds without
+    /// the shards that still have writes in flight. The threshold is 40%, because the store's clock may run slightly
+    /// faster than this node's.
     fn is_short(&self) -> bool {
         self.slowest >= self.pause * 4 / 10
     }
@@ -62,7 +64,8 @@ impl Taken {
 }
 
 impl<E: Env> CutCoordinator<E> {
-    /// The pause on quick disks. A leader needs the request, and two round trips for the writes under way.
+    /// Returns the pause length for a cluster with fast disks. It allows time for the request to reach a leader, and
+    /// two round trips for the writes in flight.
     pub(super) fn shortest_pause(&self) -> Duration {
         let leaders: Vec<_> = self.router.known().0.iter().filter_map(|route| Some(route.leader?.store)).collect();
         let round_trips = BTreeSet::from_iter(leaders).into_iter().filter_map(|store| self.router.round_trip(store));
@@ -74,15 +77,16 @@ impl<E: Env> CutCoordinator<E> {
         self.shortest_pause().max(learnt)
     }
 
-    /// The stores that a cut asks, and those that it leaves out. The others would pause for as long as a silent store
-    /// is awaited, and then rest many times as long.
+    /// Returns the addresses of the stores to include in a snapshot, and those of the unresponsive stores to skip.
+    /// Waiting for an unresponsive store would prolong the others' pause, and their much longer cooldown with it.
     pub(super) fn present_and_absent(&self) -> (Vec<String>, Vec<String>) {
         let silent = lock(&self.pacing).silent.clone();
         let is_present = |address: &String| !(silent.contains(address) && self.router.is_unresponsive_at(address));
         self.router.store_addresses().into_iter().partition(is_present)
     }
 
-    /// Pauses the stores with the step that `pause_step` makes of a length, and resumes them.
+    /// Pauses writes on the stores, then resumes them and collects their shard views. `pause_step` builds the request
+    /// from the pause length.
     pub(super) async fn take(&self, cut: CutId, pause_step: impl Fn(Duration) -> CutStep) -> Result<Taken, Refused> {
         let pause = self.next_pause();
         let (present, mut silent) = self.present_and_absent();
@@ -102,12 +106,13 @@ impl<E: Env> CutCoordinator<E> {
                 Some(CutReply::UseShared) => Some(Refused::UseShared),
                 _ => None,
             };
-            // No further reply is awaited. A store that finished its pause would rest when this one is ready.
+            // Abort without waiting for the other replies. A store that completed its pause would be in its cooldown
+            // when the refusing store is ready.
             if let Some(refused) = refused {
                 self.send_step(present.clone(), cut, CutStep::End);
                 return Err(refused);
             }
-            // A longer pause would not bring a store back that answers nothing.
+            // Ignore the time of an unresponsive store, because a longer pause would not help it.
             if has_paused || !self.router.is_unresponsive_at(address) {
                 slowest = self.router.env().now().since(began);
             }
@@ -123,8 +128,8 @@ impl<E: Env> CutCoordinator<E> {
         Ok(Taken { pieces, stores, silent, pause, slowest })
     }
 
-    /// Sets the length of the next pause, and says whether it has grown. A pause shrinks only slowly, since a store that
-    /// had no write under way this time may have one the next time.
+    /// Sets the length of the next pause from this attempt's outcome, and returns whether it grew. The pause shrinks
+    /// only slowly, because a store that had no write in flight this time may have one next time.
     pub(super) fn adapt_pause(&self, taken: &Taken, is_complete: bool) -> bool {
         let next = if is_complete {
             (taken.slowest * PAUSE_GROWTH).clamp(taken.pause * 7 / 8, taken.pause)

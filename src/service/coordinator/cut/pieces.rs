@@ -1,4 +1,5 @@
-//! A node's cache of which store has which piece (a shard's view) of a cut.
+//! A node's cache of which store holds each shard view of a consistent snapshot. A shard view is the snapshot's part
+//! for one shard.
 
 use std::{collections::BTreeMap, ops::Bound, sync::Arc, time::Duration};
 
@@ -9,17 +10,18 @@ use crate::{
     wire::{CutId, CutReply},
 };
 
-/// While pages are read, all stores of the cut hear of it at this interval, so that they keep their views.
+/// Interval of the keep-alives sent to all stores while a consistent snapshot is being read, so that they keep their
+/// views.
 const REMIND_EVERY: Duration = Duration::from_secs(2);
-/// Cuts whose pieces a node remembers.
+/// Maximum number of consistent snapshots whose shard view locations a node caches.
 const KNOWN_MAX: Threshold<usize> = threshold!("cached-cuts", 16);
 
-/// The pieces of a cut by their first keys: the keys of each, and the address of its store.
+/// The locations of a consistent snapshot's shard views: the key range and store address of each, indexed by start key.
 #[derive(Clone, Default)]
 pub(super) struct Pieces(BTreeMap<Vec<u8>, (KeyRange, String)>);
 
 impl Pieces {
-    /// The pieces in the `replies` of the stores at `addresses`.
+    /// Collects the shard views listed in the `replies` from the stores at `addresses`.
     pub fn new(addresses: &[String], replies: Vec<Option<CutReply>>) -> Pieces {
         let mut pieces = Pieces::default();
         for (address, reply) in addresses.iter().zip(replies) {
@@ -35,7 +37,7 @@ impl Pieces {
         self.0.range(..=key.to_vec()).next_back().map(|(_, piece)| piece).filter(|(range, _)| range.contains(key))
     }
 
-    /// The pieces that have keys of `range`.
+    /// Returns the shard views that overlap `range`.
     pub fn within(&self, range: &KeyRange) -> Vec<(KeyRange, String)> {
         let first = self.find(&range.start).map_or(&range.start, |(piece, _)| &piece.start);
         let later = self.0.range(first.clone()..).map(|(_, piece)| piece);
@@ -54,21 +56,22 @@ impl Pieces {
     }
 }
 
-/// A cut that this node has read lately.
+/// A cache entry for a consistent snapshot that this node has recently read.
 struct Known {
     pieces: Arc<Pieces>,
-    /// The time at which its stores heard of it.
+    /// When the stores last received a keep-alive for the snapshot.
     reminded: Instant,
-    /// The scans of this node that share it.
+    /// The number of scans on this node that share the snapshot.
     sharers: usize,
 }
 
-/// The cuts that this node has read lately.
+/// Caches the shard view locations of the consistent snapshots that this node has recently read.
 #[derive(Default)]
 pub(super) struct KnownCuts(BTreeMap<CutId, Known>);
 
 impl KnownCuts {
-    /// A full cache evicts the cut whose stores heard of it longest ago.
+    /// Returns the entry for a snapshot, creating it if needed. A full cache evicts the snapshot with the oldest
+    /// keep-alive.
     fn entry(&mut self, cut: CutId, now: Instant) -> &mut Known {
         if self.0.len() >= KNOWN_MAX.get()
             && !self.0.contains_key(&cut)
@@ -80,7 +83,7 @@ impl KnownCuts {
         self.0.entry(cut).or_insert_with(|| Known { pieces: Arc::default(), reminded: now, sharers: 0 })
     }
 
-    /// Remembers a cut whose stores have just named these pieces.
+    /// Caches the shard views that the stores have just reported for a snapshot.
     pub fn insert(&mut self, cut: CutId, pieces: Pieces, now: Instant) -> Arc<Pieces> {
         let known = self.entry(cut, now);
         known.pieces = Arc::new(pieces);
@@ -88,14 +91,16 @@ impl KnownCuts {
         known.pieces.clone()
     }
 
-    /// Adds the pieces that a scan needs of a shared cut, until [`Self::leave`].
+    /// Registers a scan as a reader of a shared snapshot, and caches the shard views that it needs. The scan must call
+    /// [`Self::leave`] afterwards.
     pub fn join(&mut self, cut: CutId, pieces: Vec<(KeyRange, String)>, now: Instant) {
         let known = self.entry(cut, now);
         known.sharers += 1;
         Arc::make_mut(&mut known.pieces).0.extend(pieces.into_iter().map(|piece| (piece.0.start.clone(), piece)));
     }
 
-    /// Forgets a shared cut after its last scan. Such cuts come so often that they would evict all others.
+    /// Unregisters a scan from a shared snapshot, and removes the entry after the last one. Shared snapshots are so
+    /// frequent that they would otherwise evict all others.
     pub fn leave(&mut self, cut: CutId) {
         match self.0.get_mut(&cut) {
             Some(known) if known.sharers > 1 => known.sharers -= 1,
@@ -107,7 +112,7 @@ impl KnownCuts {
         self.0.remove(&cut);
     }
 
-    /// The start of the last known piece in `range`, or else the start of `range`.
+    /// Returns the start of the last cached shard view in `range`, or the start of `range` if there is none.
     pub fn last_boundary(&self, cut: CutId, range: &KeyRange) -> Vec<u8> {
         let end = if range.end.is_empty() { Bound::Unbounded } else { Bound::Excluded(&range.end) };
         let last =
@@ -115,7 +120,8 @@ impl KnownCuts {
         last.map_or(&range.start, |(start, _)| start.max(&range.start)).clone()
     }
 
-    /// Notes a read of `key`. Returns the address of its store, and whether the caller must remind all stores now.
+    /// Records a read of `key` in a snapshot. Returns the address of the key's store, and whether the caller must send
+    /// a keep-alive to all stores.
     pub fn touch(&mut self, cut: CutId, key: &[u8], now: Instant) -> Option<(String, bool)> {
         let Known { pieces, reminded, .. } = self.0.get_mut(&cut)?;
         let is_due = now.since(*reminded) >= REMIND_EVERY;

@@ -1,10 +1,12 @@
-//! Cuts that scans share. The stores rest after each pause, so a cut for each scan would serve only a few of them.
+//! Consistent snapshots that scans share. After each write pause a store has a cooldown, so one snapshot per scan would
+//! serve only a few scans.
 //!
-//! The *host* is the first node by address that answers. It takes one cut for all scans that wait, as soon as the
-//! stores have rested, and ends it when all of them have released it. Nodes that disagree about the host only compete
-//! for pauses. Before cluster version 18 each node is the host of its own scans, and takes ordinary cuts.
+//! The *host* is the responsive node with the lowest address. As soon as the cooldowns end, it takes one snapshot for
+//! all waiting scans, and releases it when all of them have finished. If nodes disagree about the host, they merely
+//! compete for pauses. Before cluster version 18, each node hosts its own scans and takes ordinary consistent
+//! snapshots.
 //!
-//! Invariant: a scan gets a cut whose pause began after its request reached the host. An earlier one could lack
+//! Invariant: a scan gets a snapshot whose pause began after its request reached the host. An earlier one could lack
 //! acknowledged writes (check T).
 
 use std::{collections::VecDeque, time::Duration};
@@ -21,42 +23,44 @@ use crate::{
     wire::{CutId, CutReply, CutStep, Request, Response, SharedCut},
 };
 
-/// Scans that wait at one host.
+/// Maximum number of scans that can wait for a shared snapshot at one host.
 const WAITING_MAX: usize = 1 << 16;
-/// Cuts whose readers a host counts. The stores end a cut by themselves if a release is lost.
+/// Maximum number of shared snapshots for which a host counts readers. If a release is lost, the stores expire the
+/// snapshot themselves.
 const COUNTED_MAX: usize = 64;
-/// A store rests nine times as long as it has paused, so one pause follows another within this many lengths.
+/// The interval between two write pauses, as a multiple of the pause length. A store's cooldown is nine times as long
+/// as its pause.
 const PAUSES_APART: u32 = 10;
-/// The wait after a store has refused a pause that it had announced no rest for, as when two hosts compete.
+/// Retry delay after a store refuses a pause although it announced no cooldown, as happens when two hosts compete.
 const REFUSED_WAIT: Duration = Duration::from_millis(5);
 
-/// A scan that waits for the next cut.
+/// A scan that is waiting for the next shared snapshot.
 struct Waiter {
     needed: KeyRange,
     reply: oneshot::Sender<Result<SharedCut, String>>,
 }
 
-/// A cut that is being read.
+/// A shared snapshot that is in use, with its reader count.
 struct Counted {
     id: CutId,
     readers: usize,
     stores: Vec<String>,
 }
 
-/// The state of a node as a host.
+/// A node's state as the host of shared consistent snapshots.
 #[derive(Default)]
 pub(super) struct Hosting {
     waiting: Vec<Waiter>,
-    /// Whether a task takes cuts for them.
+    /// Whether the task that takes snapshots for the waiting scans is running.
     is_serving: bool,
-    /// The oldest first.
+    /// The shared snapshots that are in use, oldest first.
     counted: VecDeque<Counted>,
 }
 
-/// One reader's use of a shared cut, until it is dropped.
+/// One reader's handle to a shared consistent snapshot, released on drop.
 pub(crate) struct Share<E: Env> {
     cuts: CutCoordinator<E>,
-    /// `None` for this node.
+    /// The address of the snapshot's host, or `None` for this node.
     host: Option<String>,
     pub id: CutId,
 }
@@ -72,8 +76,9 @@ impl<E: Env> Drop for Share<E> {
 }
 
 impl<E: Env> CutCoordinator<E> {
-    /// Waits for a cut with the `needed` keys that begins after this call. No failed try is repeated after the
-    /// `deadline`. The stores' rest may go beyond it, or on slow disks scans would fail in a healthy cluster.
+    /// Waits for a shared snapshot that covers `needed` and starts after this call. Failed attempts are not retried
+    /// after `deadline`. The wait for the stores' cooldown may exceed the deadline, because otherwise scans would fail
+    /// in a healthy cluster with slow disks.
     pub async fn share(&self, needed: &KeyRange, deadline: Instant) -> Result<Share<E>, Error> {
         let mut backoff = Backoff::new(RETRY_MIN, RETRY_MAX);
         let mut host = self.choose_host();
@@ -83,7 +88,8 @@ impl<E: Env> CutCoordinator<E> {
                 Err(why) => why,
             };
             self.back_off(&mut backoff, deadline, &why).await?;
-            // The host may be down, or cut off from a store that this node reaches.
+            // Alternate between the host and this node. The host may be down, or cut off from a store that this node
+            // can reach.
             host = if host.is_some() { None } else { self.choose_host() };
         }
     }
@@ -92,7 +98,7 @@ impl<E: Env> CutCoordinator<E> {
         self.pause_max * PAUSES_APART
     }
 
-    /// The address of the host; `None` for this node.
+    /// Returns the address of the node that should host shared snapshots, or `None` for this node.
     fn choose_host(&self) -> Option<String> {
         if !self.router.knows(ClusterVersion::SAFE_DEFAULTS) {
             return None;
@@ -106,7 +112,8 @@ impl<E: Env> CutCoordinator<E> {
     async fn ask_host(&self, host: Option<String>, needed: &KeyRange, deadline: Instant) -> Result<Share<E>, String> {
         let (sender, receiver) = oneshot::channel();
         let (cuts, needed) = (self.clone(), needed.clone());
-        // The task outlives a caller that has gone, and then releases the cut by dropping its share.
+        // Use a separate task, so that if the caller is cancelled, the handle is still created and dropped, which
+        // releases the snapshot.
         self.router.env().spawn("ask for a shared cut", async move {
             let shared = match &host {
                 Some(address) => cuts.call_host(address, needed).await,
@@ -129,7 +136,7 @@ impl<E: Env> CutCoordinator<E> {
         }
     }
 
-    /// Makes a cut of `user` from the next shared one.
+    /// Creates a consistent snapshot owned by `user` as a copy of the next shared one.
     pub(super) async fn copy_shared(
         &self,
         needed: &KeyRange,
@@ -155,7 +162,8 @@ impl<E: Env> CutCoordinator<E> {
         Err(refusal.unwrap_or_else(|| "a store has lost its part of the snapshot, or does not answer".into()))
     }
 
-    /// Gives one reader the next cut of this node. That reader must call [`Self::release`].
+    /// Waits for the next shared snapshot that this node hosts, on behalf of one reader. The reader must call
+    /// [`Self::release`] afterwards.
     pub async fn host(&self, needed: KeyRange) -> Result<SharedCut, String> {
         let (reply, receiver) = oneshot::channel();
         let was_serving = {
@@ -173,7 +181,7 @@ impl<E: Env> CutCoordinator<E> {
         shared.and_then(Result::ok).unwrap_or_else(|| Err(still_resting()))
     }
 
-    /// A reader has finished. After the last one the stores give up their views.
+    /// Releases one reader's reference to a shared snapshot. After the last one, the stores free their views.
     pub fn release(&self, id: CutId) {
         let mut hosting = lock(&self.hosting);
         let Some(place) = hosting.counted.iter().position(|cut| cut.id == id) else { return };
@@ -186,7 +194,7 @@ impl<E: Env> CutCoordinator<E> {
         }
     }
 
-    /// Takes cuts until no scan waits.
+    /// Takes shared snapshots until no scan is waiting.
     async fn serve(self) {
         while self.keep_serving() {
             let id = CutId::new(self.router.rng().id(), "");
@@ -207,7 +215,8 @@ impl<E: Env> CutCoordinator<E> {
         hosting.is_serving
     }
 
-    /// The time until all stores are ready. If one refused the pause, the others would have paused for nothing.
+    /// Announces a shared snapshot, and returns the time until all stores are ready to pause. Without this step, one
+    /// store's refusal would waste the pauses of all others.
     async fn announce(&self, id: CutId) -> Duration {
         let (stores, _) = self.present_and_absent();
         let replies = self.step_stores(&stores, id, CutStep::AnnounceShared, self.next_pause()).await;
@@ -218,7 +227,8 @@ impl<E: Env> CutCoordinator<E> {
         rests.max().unwrap_or_default()
     }
 
-    /// Tries one cut for the scans that wait now. A scan goes on waiting if the next try is likely to succeed.
+    /// Attempts one snapshot for the scans that are currently waiting. A scan that is not served keeps waiting if the
+    /// next attempt is likely to succeed.
     async fn take_for_waiters(&self, id: CutId, is_announced: bool) {
         let waiters = std::mem::take(&mut lock(&self.hosting).waiting);
         let step = |length| if is_announced { CutStep::PauseShared(length) } else { CutStep::Pause(length, false) };
@@ -239,7 +249,7 @@ impl<E: Env> CutCoordinator<E> {
         } else {
             refuse(unserved, &taken.why_incomplete());
         }
-        // This task counts as a reader, so that the cut does not end before all have got it.
+        // Count this task as a reader, so that the snapshot is not released before every waiter has received it.
         self.count_readers(Counted { id, readers: served.len() + 1, stores: taken.stores });
         for Waiter { needed, reply } in served {
             if reply.send(Ok(SharedCut { id, pieces: taken.pieces.within(&needed) })).is_err() {

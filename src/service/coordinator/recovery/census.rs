@@ -1,4 +1,4 @@
-//! The replicas and the knowledge of all nodes that are left, merged from their answers.
+//! The cluster's inventory for a recovery: the replicas and knowledge of all surviving nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,33 +8,33 @@ use crate::{
     wire::{Inventory, Knowledge, MemberInfo, ProphetReply, Response, StoreInfo, StoreState},
 };
 
-/// The answers of all nodes.
+/// The merged inventories of all nodes that responded.
 #[derive(Default)]
 pub(super) struct Census {
     pub knowledge: Knowledge,
-    /// The replicas with data, for each store that has answered.
+    /// The replicas that have data, for each store that responded.
     pub replicas: BTreeMap<StoreId, Vec<Shard>>,
-    /// The keys of the rows that each store has kept of former replicas.
+    /// The orphaned ranges on each store: the key ranges of rows that it has kept from former replicas.
     pub remnants: Vec<(StoreId, KeyRange)>,
-    /// The stores that have not answered, and at whose address a node runs that has set files aside.
+    /// Stores whose node restarted empty after quarantining corrupt files.
     pub files_aside: BTreeSet<StoreId>,
-    /// The reason why a member may not have heard of all stores yet.
+    /// Set, with the reason, if a Prophet member may not know all stores yet.
     too_early: Option<String>,
 }
 
 impl Census {
-    /// The stores in use that have not answered.
+    /// Returns the stores that did not respond, except removed and lost ones.
     pub fn silent(&self) -> impl Iterator<Item = &StoreInfo> {
         self.knowledge.stores.iter().filter(|store| !store.state.is_gone() && !self.replicas.contains_key(&store.id))
     }
 
-    /// Prophet's members on nodes whose stores are in use.
+    /// Returns Prophet's members, except those whose store is removed or lost.
     pub fn members(&self) -> impl Iterator<Item = &MemberInfo> {
         let is_gone = |node| self.knowledge.stores.iter().any(|store| store.node == node && store.state.is_gone());
         self.knowledge.members.iter().filter(move |member| !is_gone(member.node))
     }
 
-    /// One of the nodes `lost` that is a member of Prophet with another store than the lost `stores`.
+    /// Returns the name of a `lost` node that has rejoined Prophet with a store other than the lost `stores`.
     pub fn returned(&self, lost: &[String], stores: &[StoreId]) -> Option<&str> {
         let has_other_store = |member: &&MemberInfo| {
             self.knowledge.stores.iter().any(|store| store.node == member.node && !stores.contains(&store.id))
@@ -42,12 +42,12 @@ impl Census {
         self.members().filter(|member| lost.contains(&member.name)).find(has_other_store).map(|member| &*member.name)
     }
 
-    /// Whether the store of that data folder has answered.
+    /// Returns whether the store with the data directory `node` responded.
     pub fn has_answered(&self, node: NodeToken) -> bool {
         self.knowledge.stores.iter().any(|store| store.node == node && self.replicas.contains_key(&store.id))
     }
 
-    /// Adds the replicas that the stores name themselves. Returns the shards that have a leader.
+    /// Adds the replicas listed in the stores' health reports. Returns the shards that have a leader.
     pub fn add_checkups(&mut self, answers: Vec<(StoreId, Result<Response, CallError>)>) -> BTreeSet<ShardId> {
         let mut led = BTreeSet::new();
         for (store, answer) in answers {
@@ -74,7 +74,8 @@ impl Census {
         }
     }
 
-    /// Completes the census after the last answer. Fails with the reason if a member may not know all stores yet.
+    /// Finalizes the inventory after the last response. Fails with the reason if a Prophet member may not know all
+    /// stores yet.
     pub fn finish(mut self) -> Result<Census, String> {
         self.give_up_replaced();
         self.too_early.take().map_or(Ok(self), Err)
@@ -86,7 +87,8 @@ impl Census {
         self.replicas.extend((!store.is_none()).then_some((store, replicas)));
     }
 
-    /// The folder of a store is lost if a later store answers under its name and at its address.
+    /// Marks a store as lost if a newer store responded with the same name and address, which means that its data
+    /// directory was replaced.
     fn give_up_replaced(&mut self) {
         let answering = self.knowledge.stores.iter().filter(|store| self.replicas.contains_key(&store.id));
         let places: BTreeMap<_, _> =

@@ -1,7 +1,7 @@
 //! Finds the keys of healthy shards that may lose an acknowledged write in a recovery.
 //!
-//! A transaction is acknowledged when its primary lock has the commit, and its other keys are written later. If the shard
-//! of the primary lock loses that record, the keys that are still locked are released with their old values.
+//! A transaction is acknowledged once its primary lock records the commit, and its other keys are written later. If the
+//! primary lock's shard loses that record, the keys that are still locked are released with their old values.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -17,12 +17,13 @@ use crate::{
     wire::{DiskReply, DiskRequest, LockPage, Request, Response, StoreInfo},
 };
 
-/// The time for all pages of all stores. The preview must answer before `ctl` gives up on its request.
+/// Total timeout for reading the locks of all stores. The preview must respond before `ctl` times out.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// No further page is requested from a store that has reported this many keys.
 const KEYS_MAX: usize = 10_000;
 
-/// Searches all stores that `preview` lists as left. `version` is that of the cluster.
+/// Searches all surviving stores in `preview` for locked keys whose primary lock is in a shard without a quorum.
+/// `version` is the cluster version.
 pub(super) async fn find<E: Env>(router: &Router<E>, version: ClusterVersion, preview: &Preview) -> LockedKeys {
     let kept = preview.shards.iter().filter(|(.., fate)| *fate == Fate::Kept).count();
     if kept == 0 || kept == preview.shards.len() {

@@ -1,4 +1,4 @@
-//! Recovery after nodes were lost for good: a preview of its result, and the recovery of Prophet's own group.
+//! Recovery from the permanent loss of nodes: previews the result, and recovers Prophet's own raft group.
 
 mod census;
 mod locks;
@@ -21,10 +21,11 @@ use crate::{
 use census::Census;
 pub use preview::Preview;
 
-/// The time for a member to answer.
+/// Timeout for a Prophet member's response.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// Runs the steps of a recovery that need no leader of Prophet. Each step takes a new census, so any node can run it.
+/// Runs the recovery steps that work without a Prophet leader. Each step collects a new inventory of the cluster, so
+/// any node can run it.
 pub(crate) struct RecoveryCoordinator<E: Env> {
     router: Router<E>,
 }
@@ -34,7 +35,7 @@ impl<E: Env> RecoveryCoordinator<E> {
         RecoveryCoordinator { router }
     }
 
-    /// The result of giving up the stores that `lost` names, by their nodes' names or by their numbers.
+    /// Predicts the result of giving up the `lost` stores, which are specified by node name or store id.
     pub fn preview<'a>(&'a self, lost: &'a [String]) -> BoxFuture<'a, Result<Preview, Error>> {
         Box::pin(async move {
             planted!(PreviewAlone, {
@@ -52,18 +53,19 @@ impl<E: Env> RecoveryCoordinator<E> {
         })
     }
 
-    /// If Prophet has no leader, and most of its members are on the nodes `lost`, the one with the longest log of the
-    /// others goes on alone, with the knowledge of all nodes that are left.
+    /// Recovers Prophet if it has no leader and most of its members are on the `lost` nodes. The surviving member with
+    /// the longest log continues alone, using the merged knowledge of all surviving nodes.
     ///
-    /// If `stores` are given, only the data folders of those stores are lost. A node may have joined with
-    /// an empty folder since an earlier try, and a member that is cut off from it must not go on alone once more.
+    /// If `stores` is given, only those stores' data directories count as lost. A node may have rejoined with an empty
+    /// directory since an earlier attempt, and a member that cannot reach it must not continue alone a second time.
     pub fn recover_prophet<'a>(
         &'a self,
         lost: &'a [String],
         stores: Option<&'a [StoreId]>,
     ) -> BoxFuture<'a, Result<(), Error>> {
         Box::pin(async move {
-            // One silent node after the other would take longer than `matrixkv ctl` waits for the answer.
+            // Run these concurrently. Consecutive timeouts on dead nodes would take longer than `matrixkv ctl` waits
+            // for a response.
             let settings = self.router.prophet().ask(ProphetRequest::Settings);
             let (settings, census, answers) = join3(settings, poll::census(&self.router), self.check_lost(lost)).await;
             if settings.is_ok() {
@@ -83,7 +85,7 @@ impl<E: Env> RecoveryCoordinator<E> {
                         continue;
                     }
                     Ok(ProphetReply::Later(why)) => why,
-                    // It was removed from Prophet, and its node is a store only.
+                    // This member was removed from Prophet, and its node runs only a store.
                     Ok(_) if census.has_answered(member.node) => continue,
                     Ok(_) => "it is no member of Prophet yet".into(),
                     Err(()) => "it does not answer; start it, or give it up as well".into(),
@@ -102,12 +104,12 @@ impl<E: Env> RecoveryCoordinator<E> {
         })
     }
 
-    /// No member may answer on the nodes `lost`.
+    /// Fails if a Prophet member still responds on one of the `lost` nodes.
     async fn check_lost(&self, lost: &[String]) -> Result<(), Error> {
         let mut gone = self.router.address_book().members.clone();
         gone.retain(|member| lost.contains(&member.name));
         let answers = join_all(gone.iter().map(|member| self.ask_member(member, ProphetRequest::LogEnd))).await;
-        // A node that lost its folder answers too, and is no member yet.
+        // A node that lost its data directory also responds, but is not a member yet and does not count.
         let lives = |(_, answer): &(_, _)| matches!(answer, Ok(ProphetReply::LogEnd(_) | ProphetReply::Later(_)));
         match gone.iter().zip(answers).find(lives) {
             Some((member, _)) => Err(Error::invalid(format!("{} answers, so it is not lost", member.name))),
@@ -123,7 +125,8 @@ impl<E: Env> RecoveryCoordinator<E> {
     }
 }
 
-/// Prophet's members by the `census`. Fails unless the census agrees that only the named nodes and stores are lost.
+/// Returns Prophet's members according to `census`. Fails unless the inventory confirms that only the specified nodes
+/// and stores are lost.
 fn checked_members(census: &Census, lost: &[String], stores: Option<&[StoreId]>) -> Result<Vec<MemberInfo>, Error> {
     if let Some(store) = census.silent().find(|store| !lost.contains(&store.name)) {
         let why = format!("{} does not answer; start it, or give it up as well", store.full_name());

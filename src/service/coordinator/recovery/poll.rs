@@ -1,5 +1,6 @@
-//! Asks every node that is left what it holds and knows. This node may have been away itself, so it also asks the
-//! stores that only others know, and those that look for Prophet's leader at a member.
+//! Polls every surviving node for its replicas and its knowledge of the cluster. This node's own information may be
+//! stale, so it also polls the stores that only other nodes know, and those that have contacted a member in search of
+//! Prophet's leader.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -14,15 +15,16 @@ use crate::{
     wire::{DiskReply, DiskRequest, ProphetRequest, Request, Response, StoreInfo, StoreState},
 };
 
-/// The time for a node to answer. All that are known are asked at once.
+/// Timeout for a node's response. All known nodes are polled concurrently.
 const PATIENCE: Duration = Duration::from_millis(1500);
-/// The time for a node that has answered before, if it runs at all.
+/// Short timeout for a second request to the address of a missing store. If a node runs there at all, it has already
+/// responded once.
 const BRIEFLY: Duration = Duration::from_millis(500);
 
-/// Takes a census.
+/// Collects and merges the inventories of all reachable nodes, following each newly discovered address.
 pub(super) fn census<E: Env>(router: &Router<E>) -> BoxFuture<'_, Result<Census, Error>> {
     Box::pin(async move {
-        // A new node that knows no store would find that nobody is left.
+        // Fail on a new node that knows no stores, which would wrongly conclude that no node has survived.
         if router.store_addresses().is_empty() {
             router.demand_registered()?;
         }
@@ -36,18 +38,19 @@ pub(super) fn census<E: Env>(router: &Router<E>) -> BoxFuture<'_, Result<Census,
             stores = census.silent().map(|store| store.client_address.clone()).filter(&mut is_new).collect();
             members = census.members().map(|member| member.rpc_address.clone()).filter(is_new).collect();
         }
-        // All others are found through this node's own answer. Without it, the census would say that nobody is left.
+        // All other nodes are discovered through this node's own response. Without it, the result would wrongly show no
+        // survivors.
         if !has_answer {
             return Err(Error::new(Cause::NoProphet, "this node does not say what it holds; try again"));
         }
-        // An administrator may have to name a store that this node has not heard of.
+        // Save the discovered stores, because an administrator may have to refer to one that this node did not know.
         router.address_book().learn(census.knowledge.stores.clone(), Vec::new());
         census.finish().map_err(|why| Error::new(Cause::NoProphet, why))
     })
 }
 
-/// Asks the stores of the `census` themselves, since a node that has just started has not heard of its replicas
-/// yet. Returns the shards that have a leader.
+/// Adds each store's own health report to `census`, because a node that has just started may not list its replicas in
+/// its inventory yet. Returns the shards that have a leader.
 pub(super) fn ask_stores<'a, E: Env>(
     router: &'a Router<E>,
     census: &'a mut Census,
@@ -59,13 +62,14 @@ pub(super) fn ask_stores<'a, E: Env>(
         }));
         let (answers, files_aside) = join(answers, ask_for_files_aside(router, census)).await;
         census.files_aside = files_aside;
-        // These come second, so a replica that becomes a remnant meanwhile is in one of the answers.
+        // Fetch orphaned ranges after the health reports, so that a replica orphaned in between appears in at least one
+        // of them.
         census.remnants = ask_for_remnants(router, census).await;
         census.add_checkups(answers)
     })
 }
 
-/// See [`Census::remnants`].
+/// Fetches the orphaned ranges of the stores that responded; see [`Census::remnants`].
 async fn ask_for_remnants<E: Env>(router: &Router<E>, census: &Census) -> Vec<(StoreId, KeyRange)> {
     let stores = census.knowledge.stores.iter().filter(|store| census.replicas.contains_key(&store.id));
     let answers = stores.map(async |store| {
@@ -80,7 +84,7 @@ async fn ask_for_remnants<E: Env>(router: &Router<E>, census: &Census) -> Vec<(S
     join_all(answers).await.concat()
 }
 
-/// See [`Census::files_aside`].
+/// Finds the missing stores whose nodes have quarantined their files; see [`Census::files_aside`].
 async fn ask_for_files_aside<E: Env>(router: &Router<E>, census: &Census) -> BTreeSet<StoreId> {
     let is_missing =
         |store: &&StoreInfo| store.state != StoreState::Removed && !census.replicas.contains_key(&store.id);
@@ -97,7 +101,8 @@ async fn ask_for_files_aside<E: Env>(router: &Router<E>, census: &Census) -> BTr
     join_all(answers).await.into_iter().flatten().collect()
 }
 
-/// Returns whether any store gave its inventory.
+/// Polls `stores` and `members`, and merges their responses into `census`. Returns whether any store returned its
+/// inventory.
 async fn ask_nodes<E: Env>(router: &Router<E>, stores: &[String], members: &[String], census: &mut Census) -> bool {
     let of_stores = stores.iter().map(|at| router.rpc().call(Channel::Client, at, Request::Inventory, PATIENCE));
     let request = || Request::Prophet(ProphetRequest::Knowledge);

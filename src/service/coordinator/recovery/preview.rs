@@ -1,4 +1,4 @@
-//! The result that a recovery would have, by the rules of Prophet's plan and the replicas that the nodes hold.
+//! Predicts the result of a recovery, by applying the rules of Prophet's recovery plan to the surviving replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,35 +12,36 @@ use crate::{
     wire::{MemberInfo, StoreInfo},
 };
 
-/// The result that a recovery would have.
+/// The predicted result of a recovery.
 #[derive(Debug)]
 pub struct Preview {
-    /// The stores that have answered.
+    /// The surviving stores: those that responded and were not specified as lost.
     pub left: Vec<StoreInfo>,
-    /// The stores that are neither lost nor have answered. No recovery begins without them.
+    /// The stores that did not respond but were not specified as lost. A recovery cannot start without them.
     pub silent: Vec<StoreInfo>,
-    /// The stores that are named as lost and have answered. They cannot be given up.
+    /// The stores that were specified as lost but responded. They cannot be given up.
     pub running: Vec<StoreInfo>,
-    /// The stores that are named as lost, and whose nodes have set files aside.
+    /// The stores that were specified as lost and whose nodes have quarantined files.
     pub files_aside: Vec<StoreInfo>,
-    /// All keys, ascending, with their shard if a node knows it.
+    /// The whole key space as ascending ranges, each with its shard, if any node knows it, and its predicted outcome.
     pub shards: Vec<(KeyRange, Option<ShardId>, Fate)>,
-    /// The keys among them whose fate may get better, because a replica that lacks their rows may catch up. Ascending.
+    /// The ranges whose outcome may still improve, because a replica that lacks their rows may catch up. In ascending
+    /// order.
     pub unsettled: Vec<KeyRange>,
-    /// The keys of shards with a majority that may lose an acknowledged write.
+    /// The locked keys that may lose an acknowledged write although their shards keep a quorum.
     pub locked: LockedKeys,
-    /// Whether most members of Prophet are left.
+    /// Whether a quorum of Prophet's members survives.
     pub keeps_prophet: bool,
-    /// The number of users.
+    /// The number of users in the newest surviving copy of the policy.
     pub users: usize,
 }
 
-/// The locked keys of healthy shards whose primary lock is in a shard that has lost its majority.
+/// The locked keys of healthy shards whose primary lock is in a shard that has lost its quorum.
 #[derive(Debug, Default)]
 pub struct LockedKeys {
-    /// The keys that were found.
+    /// The affected keys that the search found.
     pub keys: BTreeSet<Bytes>,
-    /// False if there may be further keys.
+    /// False if the search was incomplete, so that more keys may be affected.
     pub is_complete: bool,
 }
 
@@ -81,35 +82,36 @@ impl Preview {
         Preview { left, silent, running, files_aside, shards, unsettled, locked, keeps_prophet, users }
     }
 
-    /// Whether the shard of `key` keeps its majority.
+    /// Returns whether the shard of `key` keeps its quorum.
     pub(super) fn keeps(&self, key: &[u8]) -> bool {
         let after = self.shards.partition_point(|(range, ..)| *range.start <= *key);
         self.shards[..after].last().is_some_and(|(.., fate)| *fate == Fate::Kept)
     }
 }
 
-/// The replicas that are left.
+/// The replicas on the surviving stores, from which the outcome for each key range is predicted.
 struct Held<'a> {
     replicas: BTreeMap<StoreId, BTreeMap<ShardId, &'a Shard>>,
-    /// The keys of the rows that these stores have kept of former replicas.
+    /// The orphaned ranges on the surviving stores: the key ranges of rows kept from former replicas.
     remnants: Vec<KeyRange>,
-    /// These stores are taken to come back with their replicas.
+    /// The stores that did not respond. They are assumed to come back with their replicas.
     silent: BTreeSet<StoreId>,
-    /// Whether the descriptors have every move. Otherwise a voter may have left its store long ago.
+    /// Whether the shard descriptors reflect every membership change. Otherwise a listed voter may have left its store
+    /// long ago.
     is_current: bool,
-    /// The shards with a leader, whose descriptors have every move.
+    /// The shards that have a leader, and whose descriptors are therefore up to date.
     led: BTreeSet<ShardId>,
 }
 
-/// The shards that keep a majority, with their members.
+/// The shards that keep a quorum, with their members.
 type Kept = BTreeMap<ShardId, Vec<Peer>>;
 
-/// The future of some keys.
+/// The predicted outcome of a recovery for one key range.
 struct Outlook {
     range: KeyRange,
     id: Option<ShardId>,
     fate: Fate,
-    /// Whether no replica can change the fate by catching up.
+    /// Whether the outcome is final, because no replica can improve it by catching up.
     is_final: bool,
 }
 
@@ -120,8 +122,9 @@ impl Held<'_> {
         if evicted.is_empty() { by_votes } else { self.fates_despite(&layout, &evicted) }
     }
 
-    /// The shards that Prophet recovers although most of their voters are left: no leader reports them, half of their
-    /// voters have no data, and the shard before them is lost and so may have absorbed them.
+    /// Returns the shards that Prophet will recover by force although most of their voters survive. Such a shard has no
+    /// leader, at least half of its voters have no data, and its left neighbor is lost and so may have absorbed it in a
+    /// merge.
     fn evicted(&self, shards: &[Shard], by_votes: &[Outlook]) -> BTreeSet<ShardId> {
         let kept: BTreeSet<_> =
             by_votes.iter().filter(|outlook| outlook.fate == Fate::Kept).filter_map(|outlook| outlook.id).collect();
@@ -140,8 +143,10 @@ impl Held<'_> {
         evicted
     }
 
+    /// Predicts the outcome for each key range, treating the `evicted` shards as having no quorum.
     fn fates_despite(&self, Layout { shards, gaps }: &Layout, evicted: &BTreeSet<ShardId>) -> Vec<Outlook> {
-        // A shard has a higher id than the one that it was split off, whose fate is known by then.
+        // Process shards in id order: a shard has a higher id than the one it was split from, whose outcome is then
+        // already known.
         let by_id: BTreeMap<_, _> = shards.iter().map(|shard| (shard.id, shard.clone())).collect();
         let (mut kept, mut fates) = (Kept::new(), Vec::new());
         for shard in by_id.into_values() {
@@ -152,7 +157,7 @@ impl Held<'_> {
             }
             let (own, merged) = self.without_missed_merges(&shard);
             fates.extend(self.without_majority(&own, Some(&shard), &kept));
-            // The log of a replica may have the merge.
+            // These outcomes are not final, because a replica's log may still contain the merge.
             let parts = merged.iter().flat_map(|range| self.without_majority(range, None, &kept));
             fates.extend(parts.map(|part| Outlook { id: Some(shard.id), is_final: false, ..part }));
         }
@@ -161,8 +166,8 @@ impl Held<'_> {
         fates
     }
 
-    /// The keys of `shard` that one of its replicas has, and the parts that all of them lack, since they have missed a
-    /// merge. Each of those ends where a replica of another shard does.
+    /// Splits the range of `shard` into the prefix that some surviving replica has, and the parts that all of them lack
+    /// because they missed a merge. Those parts are split at the boundaries of other shards' replicas.
     fn without_missed_merges(&self, shard: &Shard) -> (KeyRange, Vec<KeyRange>) {
         let own = self.replicas.values().filter_map(|replicas| replicas.get(&shard.id));
         let own: Vec<_> = own.map(|replica| replica.range.clone()).collect();
@@ -177,7 +182,8 @@ impl Held<'_> {
         (KeyRange { start: shard.range.start.clone(), end: rest.start }, parts)
     }
 
-    /// Whether the voter is left. A voter that has missed its split catches up if the shard before it is `kept`.
+    /// Returns whether the voter `peer` survives and counts toward the quorum of `shard`. A voter that missed the
+    /// shard's split will catch up if the parent shard is in `kept`.
     fn votes(&self, shard: &Shard, peer: &Peer, kept: &Kept) -> bool {
         let Some(replicas) = self.replicas.get(&peer.store) else { return self.silent.contains(&peer.store) };
         let catches_up = |other: &&Shard| kept.contains_key(&other.id) && other.range.covers(&shard.range);
@@ -185,13 +191,14 @@ impl Held<'_> {
         is_current || replicas.contains_key(&shard.id) || replicas.values().any(catches_up)
     }
 
-    /// The future of keys without a majority. Where `shard` has no replica left, each key fares by the rows that are.
+    /// Predicts the outcomes for a `range` without a quorum. If `shard` has no surviving replica, each key's outcome
+    /// depends on whether other replicas or orphaned ranges still have its rows.
     fn without_majority(&self, range: &KeyRange, shard: Option<&Shard>, kept: &Kept) -> Vec<Outlook> {
         let has_replica = shard.is_some_and(|shard| {
             self.replicas.values().any(|replicas| replicas.contains_key(&shard.id))
                 || shard.peers.iter().any(|peer| self.silent.contains(&peer.store))
         });
-        // A member of a shard that is kept is no source before it has applied the split, or has skipped it.
+        // A member of a shard that keeps its quorum cannot supply rows until it has applied or skipped the split.
         let (mut lagging, mut sources) = (Vec::new(), self.remnants.clone());
         for (store, replicas) in &self.replicas {
             for other in replicas.values().filter(|other| other.range.overlaps(range)) {
@@ -203,7 +210,7 @@ impl Held<'_> {
         let (id, is_left) = (shard.map(|shard| shard.id), |peer: &Peer| self.replicas.contains_key(&peer.store));
         let mut outlooks = Vec::new();
         for range in range.without(empty.clone()) {
-            // A voter without data may have been removed long ago, or may get its data yet.
+            // A surviving voter without data may have been removed long ago, or may still receive its data.
             let may_improve = shard.is_some_and(|shard| has_majority(shard, is_left));
             outlooks.push(Outlook { range, id, fate: Fate::OneReplica, is_final: !may_improve });
         }
@@ -231,8 +238,8 @@ mod tests {
         Shard { id: ShardId(id), range, epoch: Epoch { conf_ver: 1, version }, peers: stores.map(peer).into() }
     }
 
-    /// The outlook of the last of the `known` shards. The stores 1 and 2 are left with these `replicas`, and Prophet is
-    /// lost.
+    /// Returns the outcome for the last of the `known` shards and whether it is final. Stores 1 and 2 survive with the
+    /// given `replicas`, and Prophet is lost.
     fn outlook(known: [&Shard; 2], replicas: [&[&Shard]; 2], led: &[ShardId]) -> (Fate, bool) {
         let replicas = replicas.map(|replicas| replicas.iter().map(|shard| (shard.id, *shard)).collect());
         let held = Held {
