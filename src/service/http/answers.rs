@@ -1,4 +1,4 @@
-//! Answers with JSON: those to requests for keys, and errors.
+//! Builders for JSON responses: results of key requests, and errors.
 
 use axum::{
     body::Body,
@@ -18,15 +18,15 @@ use crate::{
     error::Error,
 };
 
-/// Bytes that are enough for most answers without a value.
+/// Initial buffer size for a JSON response. Most responses without a value fit.
 const SHORT_BYTES: usize = 128;
 
-/// These bytes as base64, where JSON cannot carry them as text.
+/// Returns `bytes` in base64 if they are not UTF-8, and so cannot be sent as a JSON string.
 pub(super) fn exact(bytes: &[u8]) -> Option<String> {
     str::from_utf8(bytes).is_err().then(|| BASE64_STANDARD.encode(bytes))
 }
 
-/// The answer to a write, or to a read that failed.
+/// Builds the response to a write or a failed read. With `is_read`, an error also has the fields `value` and `found`.
 pub(super) fn answer_data<T>(key: &str, result: Result<T, Error>, is_read: bool) -> Response {
     match result {
         Ok(_) => json(StatusCode::OK, &Written { key, error: "", code: None, next_number: None }),
@@ -35,13 +35,13 @@ pub(super) fn answer_data<T>(key: &str, result: Result<T, Error>, is_read: bool)
     }
 }
 
-/// The reason for a 412 at a key with this version.
+/// Returns the error message for a 412 response. `version` is the key's current version, or `None` if it is missing.
 pub(super) fn unmet(version: Option<u64>) -> String {
     let current = version.map_or("is missing".into(), |version| format!("has version {version}"));
     format!("the condition does not hold: the key {current}")
 }
 
-/// The answer to a read whose conditions ask for this status instead of the value.
+/// Builds the 304 or 412 response to a conditional read, which omits the value.
 pub(super) fn withheld(key: &str, status: StatusCode, version: Option<u64>) -> Response {
     match status {
         StatusCode::NOT_MODIFIED => status.into_response(),
@@ -49,29 +49,30 @@ pub(super) fn withheld(key: &str, status: StatusCode, version: Option<u64>) -> R
     }
 }
 
-/// Whether a request with these headers asks for a [`RouteHint`].
+/// Returns whether the request headers ask for a [`RouteHint`].
 pub(super) fn wants_hint(headers: &HeaderMap) -> bool {
     headers.get(WANT_ROUTE_HINT).is_some_and(|wish| wish != "0")
 }
 
-/// Adds the header, if the node has a hint.
+/// Adds the `Route-Hint` header to a response, if there is a hint.
 pub(super) fn add_hint(answer: &mut Response, hint: Option<RouteHint>) {
     if let Some(hint) = hint {
         answer.headers_mut().insert(ROUTE_HINT, hint.to_string().try_into().expect("it has digits and base64"));
     }
 }
 
-/// A version as an `ETag`.
+/// Formats a key's version as an `ETag`.
 pub(super) fn tag_of(version: u64) -> String {
     format!("\"{version}\"")
 }
 
+/// Builds an error response in the JSON format of a read, with an empty `value`.
 fn without_value(ApiError { status, code, key, error, .. }: &ApiError, found: bool) -> Response {
     let (key, error) = (key.into(), error.into());
     json(*status, &Read { key, value: "".into(), error, code: Some(*code), found, value_base64: None })
 }
 
-/// An error of anything but a read.
+/// Builds the error response for any request other than a key read.
 pub(super) fn plain_error(error: &ApiError) -> Response {
     let ApiError { status, code, key, error, next_number, retry_after } = error;
     let mut answer = json(*status, &Written { key, error, code: Some(*code), next_number: *next_number });
@@ -87,24 +88,24 @@ impl IntoResponse for ApiError {
     }
 }
 
-/// The answer to a command that is done.
+/// Builds the 200 response to a command that has no result.
 pub(super) fn done() -> Response {
     json(StatusCode::OK, &Outcome::default())
 }
 
-/// An error of a read. It has a value and `found` as well.
+/// Builds the error response for a key read. Unlike other errors, it also has the fields `value` and `found`.
 pub(super) fn get_error(error: &ApiError) -> Response {
     without_value(error, false)
 }
 
-/// An answer as JSON.
+/// Builds a response by serializing a value as JSON.
 pub(super) fn json<T: Serialize>(status: StatusCode, answer: &T) -> Response {
     let mut body = Vec::with_capacity(SHORT_BYTES);
     serde_json::to_writer(&mut body, answer).expect("our answers are JSON");
     json_body(status, body.into())
 }
 
-/// An answer whose body is JSON already.
+/// Builds a response from a body that is already encoded as JSON.
 pub(super) fn json_body(status: StatusCode, body: Body) -> Response {
     let mut response = Response::new(body);
     *response.status_mut() = status;
@@ -112,7 +113,7 @@ pub(super) fn json_body(status: StatusCode, body: Body) -> Response {
     response
 }
 
-/// The answer to a request of an administrator that failed.
+/// Builds the error response for a failed request that concerns no particular key.
 pub(super) fn refused(failure: &Error) -> Response {
     plain_error(&failure.clone().into())
 }

@@ -1,4 +1,4 @@
-//! The paths of the API.
+//! The route table of the HTTP API, and the handler that dispatches requests to it.
 
 use std::time::Duration;
 
@@ -38,9 +38,10 @@ use crate::{
     types::Instant,
 };
 
-/// The API, for one connection.
+/// The HTTP API's request handler for one connection.
 struct Api<E: Env> {
     front: Front<E>,
+    /// The axum router for all routes other than the key routes, which [`Self::route`] dispatches directly.
     other_paths: App,
 }
 
@@ -51,15 +52,17 @@ pub(crate) async fn serve<E: Env>(front: Front<E>, port: Port<E>, owner: &PortOw
         .await;
 }
 
-/// The paths that are served beyond the limits of connections.
+/// Health and monitoring paths, which are served even when the port is over its connection limit.
 const PROBES: [&str; 5] = ["/health", "/ready", "/metrics", "/status", "/version"];
 
-/// A new node holds requests for keys for up to this time after its start, while it waits for replicas. A cluster whose
-/// nodes start together needs a few seconds for those, and a first `curl` does not retry.
+/// How long after its start a new node delays key requests while it waits for replicas, instead of rejecting them. A
+/// cluster whose nodes start together needs a few seconds to create its replicas, and a user's first `curl` does not
+/// retry.
 const HOLD_MAX: Duration = Duration::from_secs(15);
 const HOLD_POLL: Duration = Duration::from_millis(50);
 
 impl<E: Env> Api<E> {
+    /// Waits until the node serves keys or begins to shut down, or until the deadline `until` has passed.
     async fn hold(&self, until: Instant) {
         let env = &self.front.env;
         let status = &self.front.status;
@@ -68,7 +71,8 @@ impl<E: Env> Api<E> {
         }
     }
 
-    /// Requests for keys do not pass axum's router, whose layers each allocate and copy.
+    /// Dispatches a request to its handler. Key requests bypass axum's router, because each of its layers allocates and
+    /// copies.
     async fn route(&self, request: Request) -> Response {
         let path = request.uri().path();
         let route = ON_KEY.iter().find(|route| route.path == path);
@@ -132,13 +136,14 @@ impl<E: Env> Handler for Api<E> {
     }
 }
 
-/// A route for keys, other than those below [`kv::PATH`].
+/// A key route with a fixed path, such as `POST /set`. Paths under [`kv::PATH`] are matched separately.
 struct OnKey {
     method: Method,
     path: &'static str,
     verb: Verb,
 }
 
+/// Identifies the handler of a key route.
 enum Verb {
     Set,
     Get,
@@ -161,6 +166,7 @@ impl OnKey {
     }
 }
 
+/// Builds the axum router for all routes other than the key routes.
 fn other_paths<E: Env>(front: Front<E>) -> App {
     let plain = routes! {
         "HTTP serves", Front<E>,
@@ -204,7 +210,7 @@ fn other_paths<E: Env>(front: Front<E>) -> App {
         "/users": GET users::show::<E>, POST users::change::<E>;
         "/prophet": GET prophet::<E>, POST operate::recover_prophet::<E>;
     };
-    // These paths refuse a caller without the role before they look at the method.
+    // These paths check the caller's role before the method, so an unauthorized caller gets 401 or 403 instead of 405.
     let with_commands = with_commands.route_layer(from_extractor_with_state::<Authorized<E>, _>(front.clone()));
     plain.merge(with_commands).merge(console::routes()).fallback(unknown_path).with_state(front)
 }

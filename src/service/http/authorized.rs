@@ -1,4 +1,4 @@
-//! Finds out who sends a request, and whether they may.
+//! Authenticates the sender of an HTTP request, and checks that it has the role that the route requires.
 
 use axum::{
     extract::FromRequestParts,
@@ -22,7 +22,8 @@ use crate::{
     types::Role,
 };
 
-/// The node, for the sender of a request. Handlers get it in no other way, so they cannot forget to ask.
+/// An axum extractor that authorizes the request and yields a gateway acting as its sender. Handlers have no other way
+/// to get a gateway, so they cannot forget the check.
 pub(super) struct Authorized<E: Env>(pub Front<E>);
 
 impl<E: Env> FromRequestParts<Front<E>> for Authorized<E> {
@@ -61,7 +62,8 @@ impl<E: Env> FromRequestParts<Front<E>> for Admin<E> {
     }
 }
 
-/// The node for the sender of `request`, if the sender has the role that it needs and the route can obey its head.
+/// Returns a gateway that acts as the sender of `request`. Fails if the sender lacks the required role, or if the
+/// request has a header that its route cannot honour.
 pub(super) fn authorize<E: Env>(request: &Parts, front: &Front<E>) -> Result<Front<E>, ApiError> {
     let path = request.uri.path();
     let Some(need) = need(&request.method, path) else { return Ok(front.clone()) };
@@ -82,7 +84,8 @@ pub(super) fn authorize<E: Env>(request: &Parts, front: &Front<E>) -> Result<Fro
     }
 }
 
-/// Refuses a user that may write no key, for the routes whose key is not known before their body is read.
+/// Rejects a user without write access to any key. Routes whose key is in the body call this to reject such a user
+/// before reading the body.
 pub(super) fn demand_writer(caller: &Caller) -> Result<(), Error> {
     match caller {
         Caller::User(user) if caller.is_read_only() => {
@@ -92,10 +95,10 @@ pub(super) fn demand_writer(caller: &Caller) -> Result<(), Error> {
     }
 }
 
-/// The answer to a request that [`authorize`] has refused.
+/// Builds the response to a request that [`authorize`] has rejected.
 pub(super) fn unauthorized(error: &ApiError) -> Response {
     let hint = match error.status {
-        // With this header a browser asks for name and token.
+        // This header makes a browser prompt for the user name and token.
         StatusCode::UNAUTHORIZED => Some([(header::WWW_AUTHENTICATE, "Basic realm=\"matrixkv\"")]),
         StatusCode::UNSUPPORTED_MEDIA_TYPE => Some([(header::ACCEPT_ENCODING, "identity")]),
         _ => None,
@@ -103,16 +106,17 @@ pub(super) fn unauthorized(error: &ApiError) -> Response {
     (hint, plain_error(error)).into_response()
 }
 
-/// The right that a route needs.
+/// The permission that a route requires.
 enum Need {
     Role(Role),
     Backups,
 }
 
-/// `None` if every client may send the request. The keys of a client's request are checked later.
+/// Returns the permission that a route requires, or `None` if it is open to everyone. Access to individual keys is
+/// checked later.
 fn need(method: &Method, path: &str) -> Option<Need> {
     let role = match path {
-        // Load balancers have no token, and any client asks whether the cluster has sessions.
+        // Load balancers have no token, and any client must be able to check that it supports the cluster version.
         "/health" | "/ready" | "/version" => return None,
         "/set" | "/get" | "/delete" | "/scan" | "/import" | "/txn" | "/cuts" => Role::Client,
         "/watch" | "/delete-range" | "/batch" | "/time" => Role::Client,
@@ -126,7 +130,7 @@ fn need(method: &Method, path: &str) -> Option<Need> {
     Some(Need::Role(role))
 }
 
-/// `Authorization: Bearer TOKEN`, or `Basic` with the user's name and the token as password.
+/// Extracts the token from `Authorization: Bearer TOKEN`, or from `Basic` credentials whose password is the token.
 fn token(headers: &HeaderMap) -> Option<Token> {
     let (scheme, text) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
     if scheme.eq_ignore_ascii_case("bearer") {

@@ -1,12 +1,13 @@
-//! `POST /batch`: independent gets, sets and deletions in one request. They run at once, as the commands of a Redis
-//! pipeline do, so they share turns, raft entries and syncs.
+//! `POST /batch`: independent gets, sets and deletes in one request. Each operation is called a part. The parts run
+//! concurrently, like the commands of a Redis pipeline, so they share turns, raft entries and disk syncs.
 //!
 //! Invariants:
-//! - each part passes [`Front::execute`] by itself, with its own rights, place in flight, deadline and metrics
-//!   (test `each_part_has_its_own_condition_limits_and_outcome`);
-//! - the line of a part is sent when that part ends, whatever the others do (test `a_dead_shard_delays_no_other_part`);
-//! - no part waits for the client to read, since it may hold a place in a store's queue. Unread values count as memory
-//!   (test `values_that_a_client_does_not_read_stay_within_the_memory_for_answers`).
+//! - each part goes through [`Front::execute`] separately, with its own permission check, in-flight permit, deadline
+//!   and metrics (test `each_part_has_its_own_condition_limits_and_outcome`);
+//! - a part's response line is sent as soon as that part completes, regardless of the others (test
+//!   `a_dead_shard_delays_no_other_part`);
+//! - no part waits for the client to read, because it may hold a slot in a store's queue. Unread values are charged to
+//!   the memory budget instead (test `values_that_a_client_does_not_read_stay_within_the_memory_for_answers`).
 
 use std::{convert::Infallible, io::Write as _, pin::pin};
 
@@ -40,21 +41,23 @@ use crate::{
     wire::{Answer, Found, Judged, Op, ReadDetail},
 };
 
-/// Bytes of a batch's answer that are not counted, so that short batches work while other clients fill the memory.
+/// Bytes of each batch response that are not charged to the budget, so that small batches still work while other
+/// clients have exhausted it.
 const FREE_BYTES: usize = 16 << 10;
-/// Bytes that count for each line beside its value and its hint. They are taken before any part begins, since the
-/// outcome of a write must not get lost.
+/// Bytes charged for each response line, excluding its value and route hint. They are reserved before any part starts,
+/// so that lack of memory cannot lose the outcome of a write.
 const LINE_BYTES: usize = 256;
-/// A chunk of the answer ends with the line that passes so many bytes.
+/// Target size of a response chunk, in bytes. A chunk ends with the first line that reaches this size.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// With these, nginx passes each line on at once.
+/// Headers of a batch response. `x-accel-buffering` makes nginx forward each line immediately.
 const HEADERS: [(HeaderName, &str); 2] =
     [(header::CONTENT_TYPE, MEDIA_TYPE), (HeaderName::from_static("x-accel-buffering"), "no")];
 
-/// Lines of the answer, and whether they are the last ones.
+/// One or more response lines, and whether they are the last ones of the batch.
 type Chunk = (Bytes, bool);
 
+/// Handles `POST /batch`. The response is streamed unless all parts complete within the first chunk.
 pub(super) async fn batch<E: Env>(front: Front<E>, head: &Parts, body: Body) -> Result<Response, ApiError> {
     let body = read_body(&front, body).await?;
     let detail = ReadDetail::Ttl;
@@ -66,7 +69,7 @@ pub(super) async fn batch<E: Env>(front: Front<E>, head: &Parts, body: Body) -> 
     counted.map_err(|full| ApiError::of("", full))?;
     let wants_hints = wants_hint(&head.headers);
     let lines = Lines { wants_hints, free_bytes: FREE_BYTES.saturating_sub(line_bytes), ..Lines::default() };
-    // The channel needs no limit, since its chunks are counted.
+    // The channel can be unbounded, because its chunks are charged to the memory budget.
     let (sender, mut chunks) = mpsc::unbounded_channel();
     front.env.spawn("batch", run(front.clone(), parts, body, lines, sender));
     let lost = || Error::new(Cause::Stopping, "the node stops").may_have_happened();
@@ -88,7 +91,8 @@ pub(super) async fn batch<E: Env>(front: Front<E>, head: &Parts, body: Body) -> 
     Ok(answer)
 }
 
-/// Runs all parts, unless the client goes away. The memory of `_body` counts for their values meanwhile.
+/// Runs all parts concurrently and sends their response lines to `chunks`. Stops early if the client disconnects.
+/// `_body` is kept so that its reservation covers the parts' values.
 async fn run<E: Env>(
     front: Front<E>,
     parts: Vec<Result<Op, ApiError>>,
@@ -101,7 +105,7 @@ async fn run<E: Env>(
     let mut client_gone = pin!(chunks.closed());
     while let Either::Left((Some(first), _)) = select(running.next(), client_gone.as_mut()).await {
         let mut next = Some(first);
-        // Parts that have ended together share a chunk, and so one write to the socket.
+        // Parts that complete together share a chunk, and thus a single socket write.
         while let Some(ended) = next.take() {
             planted!(NumberPartsByEnd, let ended = Ended { part: count - running.len() - 1, ..ended });
             lines.add(&front, ended);
@@ -113,10 +117,11 @@ async fn run<E: Env>(
     }
 }
 
-/// A part that has ended.
+/// The result of one part of a batch.
 struct Ended {
+    /// The part's index in the batch.
     part: usize,
-    /// Empty if the part has a mistake.
+    /// The part's key. Empty if the part is invalid.
     key: Bytes,
     result: Result<Answer, ApiError>,
 }
@@ -135,18 +140,19 @@ async fn execute<E: Env>(front: &Front<E>, part: usize, op: Result<Op, ApiError>
     Ended { part, result: result.await, key }
 }
 
-/// The next chunk of an answer, with a [`crate::api::batch::PartAnswer`] in each line.
+/// Builds the chunks of a batch response, with one [`crate::api::batch::PartAnswer`] per line.
 #[derive(Default)]
 struct Lines {
     json: Vec<u8>,
-    /// The memory of its values and hints.
+    /// The memory reserved for the values and route hints in the current chunk.
     memory: Share,
-    /// The rest of [`FREE_BYTES`].
+    /// How much of the uncharged allowance, [`FREE_BYTES`], is left.
     free_bytes: usize,
     wants_hints: bool,
 }
 
 impl Lines {
+    /// Appends the response line for a completed part.
     fn add<E: Env>(&mut self, front: &Front<E>, Ended { part, key, result }: Ended) {
         self.formatted(format_args!(r#"{{"part":{part}"#));
         match result {
@@ -159,7 +165,7 @@ impl Lines {
             Ok(_) => self.failed(&Error::unexpected_reply("a part").may_have_happened().into()),
             Err(error) => self.failed(&error),
         }
-        // After the part, which has corrected this node's route if that was stale.
+        // Look up the hint only after the part has run, because running it refreshes a stale entry in the route cache.
         if self.wants_hints
             && let Some(hint) = front.route_hint(Some(&key)).filter(|hint| hint.elsewhere.is_some())
             && let hint = hint.to_string()
@@ -204,7 +210,7 @@ impl Lines {
         self.json.write_fmt(json).expect("a vector takes all bytes");
     }
 
-    /// Takes memory for so many more bytes.
+    /// Reserves memory for `bytes` more bytes of the response, from the uncharged allowance if they fit into it.
     fn count<E: Env>(&mut self, front: &Front<E>, bytes: usize) -> Result<(), Full> {
         if let Some(rest) = self.free_bytes.checked_sub(bytes) {
             self.free_bytes = rest;
@@ -214,8 +220,9 @@ impl Lines {
         front.budget.answers.resize(&mut self.memory, total)
     }
 
+    /// Takes the current chunk, with its memory reservation attached.
     fn take(&mut self) -> Bytes {
-        // The spare capacity of the vector is not counted.
+        // Shrink the buffer to fit, because its spare capacity is not charged to the budget.
         held(std::mem::take(&mut self.json).into_boxed_slice().into(), std::mem::take(&mut self.memory))
     }
 }

@@ -1,4 +1,4 @@
-//! Bodies of requests and answers, which count in the [`Budget`].
+//! Reads request bodies and wraps response bodies, charging their memory to the node's [`Budget`].
 
 use std::ops::Deref;
 
@@ -21,31 +21,34 @@ use crate::{
     front::Front,
 };
 
-/// Bytes of the longest command of an administrator. Its JSON is parsed into many times as much memory.
+/// Maximum size of an admin command, in bytes. The limit is low because parsed JSON takes many times as much memory.
 const COMMAND_BYTES_MAX: usize = 1 << 20;
 
-/// Counts the body of an answer until the client has read it or is gone.
+/// Charges a response body to the budget until the client has read it or disconnected. Small bodies are not charged.
 pub(super) async fn hold(budget: &Budget, answer: Response) -> Result<Response, Full> {
     let bytes = answer.body().size_hint().lower();
     if bytes < COUNTED_BYTES_MIN {
         return Ok(answer);
     }
-    // A value near the limit is longer than that as JSON, so it passes if nothing else is counted.
+    // A value near the size limit can exceed the whole pool once it is encoded as JSON. Cap the reservation, so that
+    // such a response succeeds when the pool is otherwise unused.
     hold_with(budget.answers.take_or_all(bytes as usize)?, answer).await
 }
 
-/// Keeps `share` until the client has read the answer or is gone.
+/// Attaches the reservation `share` to a response, to be released when the client has read the body or disconnected.
 pub(super) async fn hold_with(share: impl Send + 'static, answer: Response) -> Result<Response, Full> {
     let (head, body) = answer.into_parts();
     let bytes = body.collect().await.map_err(|_| Full)?.to_bytes();
     Ok(Response::from_parts(head, Body::from(held(bytes, share))))
 }
 
-/// Bytes of an answer with their memory. hyper drops a body early, but keeps its bytes until they are written.
+/// Ties the reservation `share` to the lifetime of `bytes`. Attaching it to the body would release it too soon: hyper
+/// drops a body early, but keeps its bytes until they are written.
 pub(super) fn held(bytes: Bytes, share: impl Send + 'static) -> Bytes {
     Bytes::from_owner(Held { bytes, _share: share })
 }
 
+/// Response bytes together with the memory reservation that covers them.
 struct Held<S> {
     bytes: Bytes,
     _share: S,
@@ -57,7 +60,7 @@ impl<S> AsRef<[u8]> for Held<S> {
     }
 }
 
-/// The body of a request with its memory.
+/// A complete request body together with its memory reservation.
 pub(super) struct Received {
     pub bytes: Bytes,
     _shares: Vec<Share>,
@@ -71,12 +74,12 @@ impl Deref for Received {
     }
 }
 
-/// Reads a body of at most `body-bytes-max`. It must arrive within `request-deadline`.
+/// Reads a request body of at most `body-bytes-max`. Fails with 408 unless it arrives within `request-deadline`.
 pub(super) async fn read_body<E: Env>(front: &Front<E>, body: Body) -> Result<Received, ApiError> {
     read_at_most(front, body, front.limits.body_bytes_max, || body_too_long(&front.limits)).await
 }
 
-/// Reads the JSON of an administrator's command. The error of a wrong one begins with `mistake`.
+/// Reads and parses the JSON body of an admin command. `mistake` is the prefix of the error message for invalid JSON.
 pub(super) async fn read_json<E: Env, T: DeserializeOwned>(
     front: &Front<E>,
     body: Body,
@@ -85,13 +88,14 @@ pub(super) async fn read_json<E: Env, T: DeserializeOwned>(
     json_of_at_most(front, body, front.limits.body_bytes_max.min(COMMAND_BYTES_MAX), mistake).await
 }
 
-/// As [`read_json`], for a body with escaped keys. These must fit, however low the limit for the bodies of clients is.
+/// Reads and parses a JSON body that contains escaped keys. Unlike [`read_json`], this ignores `body-bytes-max`,
+/// because the longest keys must fit however low that limit is.
 pub(super) async fn read_long_json<E: Env, T: DeserializeOwned>(
     front: &Front<E>,
     body: Body,
     mistake: &str,
 ) -> Result<T, ApiError> {
-    // A range has two keys, and a byte of them may take five.
+    // A range has two keys, and each key byte takes up to five bytes once escaped.
     json_of_at_most(front, body, COMMAND_BYTES_MAX + 10 * front.limits.key_bytes_max, mistake).await
 }
 
@@ -121,8 +125,10 @@ async fn read_at_most<E: Env>(
     read?.ok_or_else(too_long)
 }
 
-/// `None` for a body of more than `max` bytes. The buffer grows when bytes arrive, so that a client which announces a
-/// long body and sends nothing takes no memory. Parts are copied, since each would keep a buffer of hyper alive.
+/// Collects a request body, or returns `None` if it exceeds `max` bytes.
+///
+/// The buffer grows only as data arrives, so a client that announces a large body and sends nothing takes no memory.
+/// Frames are copied, because each would otherwise keep one of hyper's buffers alive.
 async fn receive(mut body: Body, max: usize, budget: &Budget) -> Result<Option<Received>, ApiError> {
     let (mut bytes, mut shares) = (Vec::new(), Vec::new());
     let most = body.size_hint().exact().map_or(max, |announced| usize::try_from(announced).unwrap_or(usize::MAX));

@@ -1,5 +1,5 @@
-//! The console at `/ui/`: a page that asks for nothing outside of its node. `/ui/events` sends it what has changed, as
-//! server-sent events.
+//! The web console at `/ui/`. The page loads everything from the node that serves it, and receives updates as
+//! server-sent events from `/ui/events`.
 
 use std::{collections::BTreeMap, convert::Infallible, time::Duration};
 
@@ -30,14 +30,15 @@ use crate::{
     wire::{TelemetryCursor, Traffic},
 };
 
-/// The time between two looks at the cluster.
+/// How often the cluster state is polled for each open console.
 const PERIOD: Duration = Duration::from_secs(1);
-/// The page gets the latest events of each kind, and gets them again whenever there is a new one.
+/// How many of the latest timeline events of each kind the page receives. They are all resent whenever there is a new
+/// one.
 const EVENTS_OF_KIND_SENT: usize = 50;
-/// The page runs its own script only, and talks to its own node only.
+/// The `Content-Security-Policy` of the console: the page may run only its own script and contact only its own node.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
-/// Each part uses only those before it.
+/// The console's JavaScript. The order matters: each file uses only the files before it.
 const SCRIPT: &str = concat!(
     include_str!("ui/text.js"),
     include_str!("ui/links.js"),
@@ -59,7 +60,7 @@ const SCRIPT: &str = concat!(
     include_str!("ui/app.js")
 );
 
-/// The paths of the console.
+/// Returns the routes of the web console.
 pub(super) fn routes<E: Env>() -> App<Front<E>> {
     routing::routes! {
         "HTTP serves", Front<E>,
@@ -72,7 +73,8 @@ pub(super) fn routes<E: Env>() -> App<Front<E>> {
     }
 }
 
-/// A browser that needs a token asks for it here, and sends it with the other requests too.
+/// Serves the console's HTML. The page requires authorization so that the browser prompts for a token here, and then
+/// sends it with the page's other requests.
 async fn page<E: Env>(_: Authorized<E>) -> Response {
     (headers("text/html; charset=utf-8"), include_str!("ui/index.html")).into_response()
 }
@@ -81,11 +83,13 @@ fn headers(kind: &'static str) -> [(HeaderName, &'static str); 2] {
     [(header::CONTENT_TYPE, kind), (header::CONTENT_SECURITY_POLICY, POLICY)]
 }
 
-/// Hashes of the last events, by their names.
+/// The hash of the last server-sent event of each name, used to skip events that have not changed.
 type Sent = BTreeMap<&'static str, u64>;
 
-/// The counts of requests and the telemetry have a stream of their own, since a look at a cluster in trouble takes
-/// seconds. They come every second or two, so the page also knows by them that this node is not frozen.
+/// Handles `GET /ui/events` by merging two streams: cluster state, and request counts with telemetry.
+///
+/// The streams are separate because polling an unhealthy cluster takes seconds. The counts arrive every second or two
+/// regardless, which also shows the page that this node has not hung.
 async fn events<E: Env>(front: Viewer<E>) -> Response {
     let state = stream::unfold((front.clone(), Sent::new()), async |(front, mut sent)| {
         next_look(&front, sent.is_empty()).await?;
@@ -99,27 +103,29 @@ async fn events<E: Env>(front: Viewer<E>) -> Response {
     (event_source::HEADERS, Body::from_stream(stream::select(state, traffic).map(Ok::<_, Infallible>))).into_response()
 }
 
-/// Waits until the next look is due. `None` if the user was removed, or if the node stops: it waits for no page.
+/// Waits until the next poll is due. Returns `None` if the user has lost access or the node is shutting down, so that
+/// an open console never delays a shutdown.
 async fn next_look<E: Env>(front: &Viewer<E>, is_first: bool) -> Option<()> {
     front.again().caller().demand(Role::Viewer).ok()?;
     (is_first || within(&front.env, PERIOD, front.stop.raised()).await.is_none()).then_some(())
 }
 
-/// An element of the event `traffic`.
+/// One node's entry in the console's `traffic` event.
 #[derive(Serialize)]
 #[serde(rename_all = "kebab-case")]
 struct NodeTraffic {
     store_id: u64,
-    /// `null` if the node does not answer.
+    /// The node's request counters, or `null` if the node did not respond.
     counts: Option<Counts>,
 }
 
-/// A [`Traffic`], with times in milliseconds.
+/// The JSON form of a node's request counters ([`Traffic`]), with times in milliseconds.
 #[derive(Serialize)]
 struct Counts {
     incarnation: u64,
     clock: f64,
     requests: u64,
+    /// A cumulative latency histogram: each upper bound with the number of requests that took at most that long.
     within: Vec<(f64, u64)>,
 }
 
@@ -136,18 +142,20 @@ impl NodeTraffic {
     }
 }
 
-/// Events for the requests of this moment, for the samples behind `cursor`, and for the timeline if it has changed.
+/// Returns server-sent events with the current request counts, the samples after `cursor`, and the timeline if it has
+/// changed.
 async fn load<E: Env>(front: &Viewer<E>, sent: &mut Sent, cursor: &mut TelemetryCursor) -> String {
     let (nodes, mut timeline) = join(front.checker().traffic(), timeline::collect(front)).await;
     let mut text = event("traffic", &nodes.into_iter().map(NodeTraffic::new).collect::<Vec<_>>());
-    // Collecting the timeline has copied the latest samples too.
+    // `timeline::collect` above has also copied the latest samples from the other nodes.
     text += &event("samples", &Samples::take(&front.metrics.telemetry, front.env.now(), cursor));
     keep_latest_of_each_kind(&mut timeline.events);
     add(&mut text, sent, "timeline", &timeline);
     text
 }
 
-/// With one limit for all kinds, the repairs and elections after a node's death would displace that death.
+/// Keeps only the latest timeline events of each kind. With a single limit for all kinds, the repairs and elections
+/// that follow a node failure would push out the failure itself.
 fn keep_latest_of_each_kind(events: &mut Vec<TimelineEvent>) {
     let mut later: BTreeMap<String, usize> = BTreeMap::new();
     for event in events.iter() {
@@ -160,10 +168,11 @@ fn keep_latest_of_each_kind(events: &mut Vec<TimelineEvent>) {
     });
 }
 
-/// Events for all that has changed. Begins with a comment, so that the text is never empty.
+/// Returns server-sent events for each part of the cluster state that has changed. The text starts with an SSE comment,
+/// so that it is never empty.
 async fn changes<E: Env>(front: &Viewer<E>, sent: &mut Sent) -> String {
     let mut text = ":\n\n".to_owned();
-    // It has keys, which a viewer may not read.
+    // Only administrators get the `top` report, because it contains keys that a viewer may not read.
     let admin = Admin::new(front.again()).ok();
     let top = OptionFuture::from(admin.as_ref().map(top::collect));
     let (cluster, diagnosis, operators, top, loads) = join5(
@@ -189,6 +198,7 @@ async fn changes<E: Env>(front: &Viewer<E>, sent: &mut Sent) -> String {
     text
 }
 
+/// Appends a server-sent event to `text`, unless it equals the last one sent under `name`.
 fn add(text: &mut String, sent: &mut Sent, name: &'static str, content: &impl Serialize) {
     let event = event(name, content);
     let hash = xxh3_64(event.as_bytes());

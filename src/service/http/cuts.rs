@@ -1,4 +1,5 @@
-//! `/cuts`: one moment across all shards, for the pages of scans and exports.
+//! `/cuts`: creates and releases consistent snapshots of all shards, so that all pages of a scan or export show the
+//! same point in time.
 
 use axum::{
     http::{StatusCode, Uri},
@@ -18,7 +19,7 @@ use crate::{
     wire::CutId,
 };
 
-/// `POST /cuts`.
+/// Handles `POST /cuts`: takes a consistent snapshot and returns its id.
 pub(super) async fn begin<E: Env>(Authorized(front): Authorized<E>) -> Response {
     let _in_flight = match front.admit("scan") {
         Ok(in_flight) => in_flight,
@@ -33,7 +34,7 @@ pub(super) async fn begin<E: Env>(Authorized(front): Authorized<E>) -> Response 
     }
 }
 
-/// `DELETE /cuts?cut=`. It is done for a cut that is over too.
+/// Handles `DELETE /cuts?cut=`: releases a consistent snapshot. Also succeeds if the snapshot has already expired.
 pub(super) async fn end<E: Env>(Authorized(front): Authorized<E>, uri: Uri) -> Response {
     match named_cut(&uri) {
         Ok(cut) => match front.end_cut(cut).await {

@@ -1,4 +1,5 @@
-//! Prophet's client URL: its members and leader, and this node's standing, as JSON over HTTP.
+//! The routes of Prophet's client URL, which report Prophet's members and leader and this node's bootstrap state as
+//! JSON.
 
 use std::sync::Arc;
 
@@ -13,14 +14,14 @@ use crate::{
     router::{Discovery, Standing},
 };
 
-/// The sources of the answers.
+/// Callbacks that supply the current data for the discovery responses.
 #[derive(Clone)]
 struct Member {
     discovery: Arc<dyn Fn() -> Discovery + Send + Sync>,
     standing: Arc<dyn Fn() -> Standing + Send + Sync>,
 }
 
-/// `GET /members`, `GET /founding` and `GET /health`.
+/// Returns a router that serves `GET /members`, `GET /founding` and `GET /health`.
 pub fn discovery(
     discovery: impl Fn() -> Discovery + Send + Sync + 'static,
     standing: impl Fn() -> Standing + Send + Sync + 'static,
@@ -42,7 +43,7 @@ async fn founding(State(member): State<Member>) -> Response {
     json(StatusCode::OK, &(member.standing)())
 }
 
-/// A member is healthy if it knows a leader.
+/// Handles `GET /health`. A Prophet member is healthy if it knows a leader.
 async fn health(State(member): State<Member>) -> Response {
     if (member.discovery)().leader.is_none() {
         let why = Alive { status: "unhealthy", error: "no leader of Prophet is known" };

@@ -1,4 +1,4 @@
-//! The status and the code of an HTTP error, for each cause.
+//! Maps each cause of error to an HTTP status and an API error code.
 
 use http::StatusCode;
 
@@ -7,25 +7,25 @@ use crate::{
     error::{Cause, Error, Outcome},
 };
 
-/// The answer to a request that has failed.
+/// A failed HTTP request, with everything that its error response reports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ApiError {
-    /// The status.
+    /// The HTTP status code.
     pub status: StatusCode,
-    /// The cause.
+    /// The machine-readable cause of the error.
     pub code: ErrorCode,
-    /// The key, where it is known.
+    /// The key of the request. Empty if there is none or it is unknown.
     pub key: String,
-    /// The mistake, and what would be valid.
+    /// The error message: what went wrong and, for invalid input, what would be valid.
     pub error: String,
-    /// The next valid number of the client's session, if the request had a stale one.
+    /// The next valid sequence number of the client's session, if the request had a stale one.
     pub next_number: Option<u64>,
-    /// The seconds before which a retry is in vain, if they are known.
+    /// Seconds until a retry can succeed, if known. Sent as the `Retry-After` header.
     pub retry_after: Option<u64>,
 }
 
 impl ApiError {
-    /// A refusal that HTTP itself has a status for.
+    /// Creates an error from an HTTP status, and derives the error code from that status.
     pub(super) fn new(status: StatusCode, key: &str, error: impl Into<String>) -> ApiError {
         let code = match status {
             StatusCode::NOT_FOUND => ErrorCode::NotFound,
@@ -41,17 +41,19 @@ impl ApiError {
         ApiError { status, code, key: key.to_owned(), error: error.into(), next_number: None, retry_after: None }
     }
 
+    /// Creates a 400 Bad Request error.
     pub(super) fn bad(key: &str, error: impl Into<String>) -> ApiError {
         Self::new(StatusCode::BAD_REQUEST, key, error)
     }
 
-    /// Some nodes do not know the route. An older node answers 404 too, and after a 503 a client would wait for the end
-    /// of the upgrade.
+    /// Creates the error for a route that not all nodes support yet. The status is 404, which is also what a node of
+    /// the previous release returns. A 503 would make clients retry until the upgrade has finished.
     pub(super) fn needs_version(error: impl Into<String>) -> ApiError {
         ApiError { code: ErrorCode::NeedsVersion, ..Self::new(StatusCode::NOT_FOUND, "", error) }
     }
 
-    /// The answer to a request for `key` that has failed with `error`.
+    /// Converts the internal `error` of a request for `key`. The status is 504 whenever the request may have taken
+    /// effect.
     pub(super) fn of(key: &str, error: impl Into<Error>) -> ApiError {
         const LATER: StatusCode = StatusCode::SERVICE_UNAVAILABLE;
         let error = error.into();
@@ -75,7 +77,7 @@ impl ApiError {
             Cause::Internal => (LATER, ErrorCode::Internal),
         };
         let (status, next_number) = match (error.outcome(), error.cause()) {
-            // With a next number the client would send the write again, as a new one.
+            // Omit the next sequence number: the client would resend the write as a new one, and might apply it twice.
             (Outcome::Unknown, _) => (StatusCode::GATEWAY_TIMEOUT, None),
             (Outcome::NotDone, Cause::StaleNumber { next }) => (status, Some(next)),
             (Outcome::NotDone, _) => (status, None),

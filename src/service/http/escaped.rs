@@ -1,5 +1,5 @@
-//! JSON answers with the keys and values of clients, counted against the node's memory while they grow. Escapes can
-//! make a value seven times as long, so a long one is escaped piece by piece while the client reads.
+//! Builds JSON responses that contain user keys and values, and charges them to the node's memory budget as they grow.
+//! Escaping can make a value seven times as long, so large values are escaped in chunks while the client reads.
 
 use std::{
     collections::VecDeque,
@@ -29,33 +29,37 @@ use crate::{
     threshold::{Threshold, threshold},
 };
 
-/// Bytes that are escaped at once. It is a multiple of three, so that pieces of base64 need no padding.
+/// How many bytes of a large value are escaped at a time. Must be a multiple of three, so that base64 chunks need no
+/// padding.
 const PIECE_BYTES: Threshold<usize> = threshold!("escaped-piece-bytes", 24 << 10);
 
-/// The way in which bytes stand in a JSON string.
+/// How bytes are encoded inside a JSON string.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Form {
-    /// Bytes that are not UTF-8 become replacement characters.
+    /// UTF-8 text. Invalid bytes become replacement characters.
     Text,
     Base64,
-    /// As [`rows::escape`] writes them.
+    /// The text format of exported rows, see [`rows::escape`].
     Row,
 }
 
-/// An answer that is being built.
+/// Builds a JSON response incrementally, and reserves memory for it as it grows.
 pub(super) struct Escaped<'a> {
     memory: &'a Pool,
-    /// The bytes that may still be counted. An answer that needs more passes if nothing else is counted.
+    /// How many more bytes may be charged to the pool. The cap lets a response larger than the pool succeed when the
+    /// pool is otherwise unused.
     countable: usize,
-    /// The escaped bytes that wait in a connection at most.
+    /// Upper bound on the escaped bytes that a connection buffers at any time.
     buffered: usize,
     shares: Vec<Share>,
-    /// The parts before `tail`, each with the form that it has yet to get.
+    /// The segments of the response before `tail`, each with the encoding still to be applied. `None` marks finished
+    /// JSON.
     parts: VecDeque<(Option<Form>, Bytes)>,
-    /// The escaped length of the parts.
+    /// Total length of `parts` after escaping, in bytes.
     length: usize,
+    /// Finished JSON that follows `parts`, and is not yet charged to the pool.
     tail: Vec<u8>,
-    /// The likely length of the whole answer, or zero.
+    /// Estimated length of the whole response in bytes, or zero if unknown.
     expected: usize,
 }
 
@@ -73,22 +77,22 @@ impl Escaped<'_> {
         }
     }
 
-    /// The answer will have about so many bytes. Without this, each part is copied again and again while it grows.
+    /// Sets the estimated size of the response. Without an estimate, the buffer is reallocated repeatedly as it grows.
     pub fn expect(&mut self, bytes: usize) {
         self.expected = bytes;
     }
 
-    /// Adds JSON as it is.
+    /// Appends JSON text without escaping it.
     pub fn raw(&mut self, json: &str) {
         self.tail.extend_from_slice(json.as_bytes());
     }
 
-    /// As [`Self::raw`], for JSON with numbers in it.
+    /// Appends formatted JSON text without escaping it, for example a field with a number.
     pub fn formatted(&mut self, json: fmt::Arguments<'_>) {
         io::Write::write_fmt(&mut self.tail, json).expect("a vector takes all bytes");
     }
 
-    /// Adds `json`, which ends in the name of a field, and the string for that field.
+    /// Appends `json`, which must end in a field name, and then `bytes` as that field's string value.
     pub fn field(&mut self, json: &str, form: Form, bytes: &Bytes) -> Result<(), Full> {
         self.raw(json);
         self.raw(":\"");
@@ -97,12 +101,12 @@ impl Escaped<'_> {
         Ok(())
     }
 
-    /// As [`Self::field`] in base64, unless JSON can carry the bytes as text.
+    /// Appends a base64 field like [`Self::field`], but only if `bytes` are not UTF-8.
     pub fn exact_field(&mut self, json: &str, bytes: &Bytes) -> Result<(), Full> {
         if is_text(bytes) { Ok(()) } else { self.field(json, Form::Base64, bytes) }
     }
 
-    /// Adds a comma and the field `value`, or `value-base64` if JSON cannot carry the bytes as text.
+    /// Appends a comma and the field `value`, or `value-base64` if `bytes` are not UTF-8.
     pub fn value(&mut self, bytes: &Bytes) -> Result<(), Full> {
         if is_text(bytes) {
             self.field(r#","value""#, Form::Text, bytes)
@@ -111,7 +115,8 @@ impl Escaped<'_> {
         }
     }
 
-    /// Adds to a string that is open.
+    /// Appends `bytes` in the given encoding to a JSON string whose opening quote is already written. Large values are
+    /// only measured here, and are escaped again as they are sent.
     pub fn add(&mut self, form: Form, bytes: &Bytes) -> Result<(), Full> {
         if bytes.len() <= PIECE_BYTES.get() {
             let part_bytes = self.expected.saturating_sub(self.length).min(3 * PIECE_BYTES.get());
@@ -129,13 +134,13 @@ impl Escaped<'_> {
         self.count(self.buffered.min(self.length - before))
     }
 
-    /// Adds the JSON of `answer` without `start`, which is already there.
+    /// Serializes a value and appends all of its JSON except the prefix `start`, which the caller has already written.
     pub fn rest_of(&mut self, start: &str, answer: &impl Serialize) {
         let json = serde_json::to_string(answer).expect("our answers are JSON");
         self.raw(json.strip_prefix(start).expect("the fields keep their order"));
     }
 
-    /// The answer, with status 200.
+    /// Returns the finished response, with status 200.
     pub fn finish(mut self) -> Result<Response, Full> {
         if self.parts.is_empty() && (self.tail.len() as u64) < COUNTED_BYTES_MIN {
             return Ok(json_body(StatusCode::OK, self.tail.into()));
@@ -145,6 +150,7 @@ impl Escaped<'_> {
         Ok(json_body(StatusCode::OK, Body::new(body)))
     }
 
+    /// Charges `tail` to the pool and moves it into `parts`.
     fn count_tail(&mut self) -> Result<(), Full> {
         self.count(self.tail.len())?;
         self.length += self.tail.len();
@@ -165,7 +171,7 @@ fn is_text(bytes: &[u8]) -> bool {
 }
 
 impl Form {
-    /// Takes a piece from the start of `rest`, and escapes it. No character is cut in two.
+    /// Removes one chunk from the start of `rest` and returns it escaped. Never splits a UTF-8 character.
     fn next_piece(self, rest: &mut Bytes) -> Vec<u8> {
         let most = rest.len().min(PIECE_BYTES.get());
         let is_boundary = |end: &usize| rest.get(*end).is_none_or(|byte| byte & 0xc0 != 0x80);
@@ -179,8 +185,8 @@ impl Form {
     }
 
     fn write(self, bytes: &[u8], out: &mut Vec<u8>) {
-        // Most values need neither a check of their UTF-8 nor an escape. A fold has no early end, so the compiler looks
-        // at many bytes at once.
+        // Fast path: most values are plain ASCII and need neither UTF-8 validation nor escaping. Unlike `all`, `fold`
+        // has no early exit, so the compiler can vectorize the check.
         let is_plain = |byte: u8| (b' '..0x80).contains(&byte) & (byte != b'"') & (byte != b'\\');
         let may_be_plain = match self {
             Form::Text => true,
@@ -188,7 +194,7 @@ impl Form {
             Form::Row => !bytes.starts_with(b"#"),
         };
         if may_be_plain && bytes.iter().fold(true, |are_plain, byte| are_plain & is_plain(*byte)) {
-            // The rest of a short answer fits too.
+            // Reserve a little extra, so that the rest of a short response fits without another allocation.
             out.reserve(bytes.len() + 64);
             return out.extend_from_slice(bytes);
         }
@@ -206,7 +212,7 @@ impl Form {
     }
 }
 
-/// Writes a string without its quotes.
+/// A JSON formatter that omits the quotes around strings.
 struct Unquoted;
 
 impl Formatter for Unquoted {
@@ -219,10 +225,10 @@ impl Formatter for Unquoted {
     }
 }
 
-/// The body of a long answer.
+/// The body of a large JSON response. Values are escaped one chunk at a time, as hyper polls for data.
 struct Streamed {
     parts: VecDeque<(Option<Form>, Bytes)>,
-    /// The escaped length of the parts.
+    /// Bytes still to be sent, after escaping.
     left: usize,
     shares: Arc<Vec<Share>>,
 }

@@ -1,7 +1,7 @@
-//! Server-sent events, as browsers and proxies need them.
+//! Adapts server-sent event streams to the needs of browsers and proxies.
 //!
-//! A browser's `EventSource` connects again after a stream has ended or broken, but gives up for good at any status
-//! other than 200. So a transient refusal reaches it as a stream that ends at once.
+//! A browser's `EventSource` reconnects when a stream ends or breaks, but gives up permanently on any status other than 200.
+//! A transient error is therefore sent to it as a 200 stream that ends immediately.
 
 use axum::{
     body::to_bytes,
@@ -18,29 +18,30 @@ use crate::api::{
 
 const MEDIA_TYPE: &str = "text/event-stream";
 
-/// The routes that answer with events.
+/// The routes that respond with server-sent events.
 const PATHS: [&str; 2] = ["/watch", "/ui/events"];
 
-/// The headers of every stream. Without the last one nginx holds events back.
+/// Response headers of every event stream. Without `x-accel-buffering`, nginx buffers the events.
 pub(super) const HEADERS: [(HeaderName, &str); 3] = [
     (header::CONTENT_TYPE, MEDIA_TYPE),
     (header::CACHE_CONTROL, "no-store"),
     (HeaderName::from_static("x-accel-buffering"), "no"),
 ];
 
-/// The time after which a refused browser connects again.
+/// How long a browser waits before it reconnects after a transient error, in milliseconds.
 const RETRY_MILLIS: u32 = 1000;
 
-/// Bytes of the body of a refusal from which its reason is read.
+/// Maximum size of an error response from which the message is extracted, in bytes.
 const REFUSAL_BYTES_MAX: usize = 64 << 10;
 
-/// A client that accepts nothing but events.
+/// A client that accepts only `text/event-stream`, such as a browser's `EventSource`.
 pub(super) struct EventSource {
     last_event_id: Option<HeaderValue>,
 }
 
 impl EventSource {
-    /// `None` for other clients, which get the status of a refusal and can fail over by it.
+    /// Detects an `EventSource` from its request. Returns `None` for other clients, which get the real error status and
+    /// can use it to fail over.
     pub fn of(request: &Request) -> Option<EventSource> {
         if request.method() != Method::GET || !PATHS.contains(&request.uri().path()) {
             return None;
@@ -50,9 +51,9 @@ impl EventSource {
         accepts_only_events.then(|| EventSource { last_event_id: headers.get(LAST_EVENT_ID).cloned() })
     }
 
-    /// Turns a transient refusal into a stream with one event `error`, and leaves any other answer as it is.
+    /// Converts a transient error response into a stream with a single `error` event, so that the browser reconnects.
+    /// Other responses are returned unchanged.
     pub async fn keep_trying(self, answer: Response) -> Response {
-        // `/watch` answers 404 until a rolling upgrade has ended.
         let transient = [StatusCode::SERVICE_UNAVAILABLE, StatusCode::GATEWAY_TIMEOUT, StatusCode::NOT_FOUND];
         let status = answer.status();
         if !transient.contains(&status) {
@@ -63,21 +64,21 @@ impl EventSource {
         self.stream_of(error)
     }
 
-    /// A stream with one event `error`, after which the browser connects again.
+    /// Builds a stream with a single `error` event, after which the browser reconnects.
     pub fn stream_of(self, error: String) -> Response {
         let mut stream = format!("retry: {RETRY_MILLIS}\n").into_bytes();
         stream.extend(Event::Error { code: Code::Unavailable, error }.lines());
-        // A client that starts each stream with an empty id would otherwise lose its position at this event.
+        // Repeat the last event id. Otherwise a client that resets its id for each stream would lose its position here.
         if let Some(id) = self.last_event_id {
             stream.extend([b"id: ", id.as_bytes(), b"\n"].concat());
         }
         stream.push(b'\n');
-        // A load balancer may give the next connection to another node.
+        // Close the connection, so that a load balancer can send the retry to another node.
         (HEADERS, [(header::CONNECTION, "close")], stream).into_response()
     }
 }
 
-/// Whether a request that begins with these bytes may come from an `EventSource`.
+/// Returns whether a request that begins with the bytes `head` may come from an `EventSource`.
 pub(super) fn may_have_sent(head: &[u8]) -> bool {
     head.strip_prefix(b"GET ").is_some_and(|target| PATHS.iter().any(|path| target.starts_with(path.as_bytes())))
 }

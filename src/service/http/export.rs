@@ -1,4 +1,4 @@
-//! Exports, for backups: the rows of a shard as text, page by page, and the users and settings of the cluster.
+//! The export routes that backups use: a shard's rows as pages of text, and the cluster's users and settings.
 
 use std::time::Duration;
 
@@ -33,7 +33,7 @@ use crate::{
 
 pub use crate::api::export::{ExportedUser, Metadata, Next, Page};
 
-/// Bytes of keys and values in a page, about.
+/// Approximate maximum size of the keys and values in one export page, in bytes.
 pub const BYTES_MAX: u32 = crate::budget::PAGE_BYTES_MAX;
 
 impl From<&KeyRange> for EscapedRange {
@@ -43,7 +43,7 @@ impl From<&KeyRange> for EscapedRange {
 }
 
 impl EscapedRange {
-    /// `None` if it has an unknown escape, or no key.
+    /// Decodes the range. Returns `None` if a bound has an unknown escape sequence, or if the range is empty.
     pub(crate) fn unescaped(&self) -> Option<KeyRange> {
         let range = KeyRange { start: unescape(&self.start)?, end: unescape(&self.end)? };
         range.contains(&range.start).then_some(range)
@@ -59,18 +59,19 @@ impl From<&User> for ExportedUser {
     }
 }
 
-/// The path of the page that begins at the escaped key `from`. Only the first page, and those of a cut, name no `view`.
+/// Returns the request path for the export page that starts at the escaped key `from`. `view` comes from the previous
+/// page, and is `None` only for the first page and for pages of a consistent snapshot.
 pub fn path(from: &str, view: Option<&str>, bytes_max: u32) -> String {
     format!("{}&from={}", path_without_key(view, bytes_max), utf8_percent_encode(from, NON_ALPHANUMERIC))
 }
 
-/// The path of a `POST` whose body is the first key of the page.
+/// Returns the request path for `POST /export`, which takes the page's first key in the body instead of the URL.
 pub fn path_without_key(view: Option<&str>, bytes_max: u32) -> String {
     let view = view.map_or_else(String::new, |view| format!("&view={view}"));
     format!("/export?bytes={bytes_max}{view}")
 }
 
-/// The parameter that names this cut.
+/// Returns the URL-encoded query parameter that selects the consistent snapshot `cut`.
 pub fn cut_parameter(cut: &str) -> String {
     format!("cut={}", utf8_percent_encode(cut, NON_ALPHANUMERIC))
 }
@@ -94,7 +95,7 @@ impl From<Exported> for Page {
     }
 }
 
-/// A page that is asked for.
+/// The parsed parameters of a request for an export page.
 struct Asked {
     from: Bytes,
     view: Option<HeldView>,
@@ -102,12 +103,12 @@ struct Asked {
     bytes_max: u32,
 }
 
-/// `GET /export?from=&view=&cut=&bytes=`.
+/// Handles `GET /export?from=&view=&cut=&bytes=`: returns one page of rows.
 pub(super) async fn export<E: Env>(front: Exporter<E>, uri: Uri) -> Response {
     page(&front, asked(&uri, Bytes::new(), &front)).await
 }
 
-/// `POST /export?view=&cut=&bytes=`, for a first key that is too long for a URL: the body is that key.
+/// Handles `POST /export?view=&cut=&bytes=`. The body is the page's first key, for keys that are too long for a URL.
 pub(super) async fn export_from_body<E: Env>(front: Exporter<E>, uri: Uri, body: Body) -> Response {
     match read_body(&front, body).await {
         Ok(from) => page(&front, asked(&uri, from.bytes.clone(), &front)).await,
@@ -128,6 +129,8 @@ async fn page<E: Env>(front: &Exporter<E>, asked: Result<Asked, ApiError>) -> Re
     write_page(front, page, cut.is_some()).unwrap_or_else(|full| plain_error(&ApiError::of("", full)))
 }
 
+/// Encodes an export page as a JSON response. Pages of a consistent snapshot omit the view, since the snapshot
+/// identifies it.
 pub(super) fn write_page<E: Env>(front: &Front<E>, mut page: Exported, is_of_cut: bool) -> Result<Response, Full> {
     const START: &str = r#"{"rows":""#;
     let mut json = Escaped::new(front);
@@ -147,7 +150,7 @@ pub(super) fn write_page<E: Env>(front: &Front<E>, mut page: Exported, is_of_cut
     json.finish()
 }
 
-/// `GET /export/metadata`.
+/// Handles `GET /export/metadata`: returns the cluster's users and settings.
 pub(super) async fn metadata<E: Env>(front: Exporter<E>) -> Result<Response, ApiError> {
     let known = front.metadata().await?;
     let users = known.users.iter().map(ExportedUser::from).collect();
@@ -160,11 +163,11 @@ pub(super) async fn metadata<E: Env>(front: Exporter<E>) -> Result<Response, Api
         settings,
         generation: known.generation,
     };
-    // This answer has its fields in the order of the alphabet.
+    // Going through `json!` sorts the fields of this response alphabetically.
     Ok(json(StatusCode::OK, &serde_json::json!(ExportedMetadata { metadata, error: String::new() })))
 }
 
-/// `GET /time`.
+/// Handles `GET /time`: returns the cluster's current time.
 pub(super) async fn time<E: Env>(Authorized(front): Authorized<E>) -> Result<Response, ApiError> {
     if front.lacks(ClusterVersion::SAFE_DEFAULTS) {
         return Err(ApiError::needs_version("some nodes run a build without /time, or hold the upgrade open"));
@@ -172,7 +175,7 @@ pub(super) async fn time<E: Env>(Authorized(front): Authorized<E>) -> Result<Res
     Ok(json(StatusCode::OK, &ClusterTime { unix_ms: front.cluster_time().await?, error: String::new() }))
 }
 
-/// `POST /backups`.
+/// Handles `POST /backups`: records a completed backup or a restore point, or prepares the cluster for a restore.
 pub(super) async fn note_backup<E: Env>(front: Exporter<E>, body: Body) -> Result<Response, ApiError> {
     let command = read_json(&front, body, "the body is not a command").await?;
     match command {
@@ -223,6 +226,7 @@ fn asked<E: Env>(uri: &Uri, mut from: Bytes, front: &Front<E>) -> Result<Asked, 
     Ok(Asked { from, view, cut, bytes_max })
 }
 
+/// Parses the `view` parameter, which has the form `STORE.INCARNATION.NUMBER`.
 fn held_view(text: &str) -> Option<HeldView> {
     let numbers: Result<Vec<u64>, _> = text.split('.').map(str::parse).collect();
     let [store, incarnation, number] = numbers.ok()?[..] else { return None };

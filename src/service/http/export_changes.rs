@@ -1,5 +1,5 @@
-//! The routes with which a continuous backup reads the changes between two cuts. Keys are in the bodies, since they may be
-//! too long for a URL. All these routes reach the rows of the etcd layer.
+//! The routes through which a continuous backup reads the changes between two consistent snapshots. Keys are sent in
+//! request bodies, because they may be too long for a URL. All these routes include the rows of the etcd layer.
 
 use axum::{body::Body, http::StatusCode, response::Response};
 use bytes::Bytes;
@@ -35,7 +35,7 @@ fn escape_all(keys: &[Bytes]) -> Vec<String> {
     keys.iter().map(|key| escape(key)).collect()
 }
 
-/// `POST /export/revisions`.
+/// Handles `POST /export/revisions`: returns each shard's revision and locked keys in a consistent snapshot.
 pub(super) async fn revisions<E: Env>(front: Exporter<E>, body: Body) -> Result<Response, ApiError> {
     let RevisionsRequest { cut } = read(&front, body).await?;
     let found = front.revisions(parse::cut(&cut)?).await?;
@@ -54,7 +54,8 @@ pub(super) async fn revisions<E: Env>(front: Exporter<E>, body: Body) -> Result<
     ))
 }
 
-/// `POST /export/changes`.
+/// Handles `POST /export/changes`: returns a page of the keys and ranges that changed between a revision and a
+/// consistent snapshot.
 pub(super) async fn changes<E: Env>(front: Exporter<E>, body: Body) -> Result<Response, ApiError> {
     let ChangesRequest { cut, range, after } = read(&front, body).await?;
     let changed = front.changed_keys(parse::cut(&cut)?, range_of(&range)?, after).await?;
@@ -63,7 +64,7 @@ pub(super) async fn changes<E: Env>(front: Exporter<E>, body: Body) -> Result<Re
     Ok(json(StatusCode::OK, &page))
 }
 
-/// `POST /export/rows`.
+/// Handles `POST /export/rows`: returns the rows for a list of keys, or for a range, from a consistent snapshot.
 pub(super) async fn rows<E: Env>(front: Exporter<E>, body: Body) -> Result<Response, ApiError> {
     let RowsRequest { cut, keys, range, bytes } = read(&front, body).await?;
     let cut = parse::cut(&cut)?;

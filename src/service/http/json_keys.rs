@@ -1,4 +1,4 @@
-//! `/set`, `/get` and `/delete`: keys and values as strings of JSON.
+//! The routes `/set`, `/get` and `/delete`, which carry keys and values as JSON strings.
 
 use axum::{
     body::Body,
@@ -35,6 +35,7 @@ pub(super) async fn delete<E: Env>(front: &Front<E>, head: &Parts, body: Body) -
     write(front, head, ttl, body, parse::delete).await
 }
 
+/// Handles `/set` and `/delete`. `parse` extracts the key and the change from the body.
 async fn write<E: Env>(
     front: &Front<E>,
     head: &Parts,
@@ -45,13 +46,13 @@ async fn write<E: Env>(
     demand_writer(front.caller())?;
     let write = Write::new(&head.headers, ttl)?;
     let mut body = read_body(front, body).await?;
-    // The memory of the body counts for the value from here on.
+    // Free the body's bytes but keep its reservation, which from here on covers the parsed value.
     let (name, edit) = parse(&std::mem::take(&mut body.bytes), &front.limits)?;
     let key = Bytes::from(name.clone());
     if !write.is_plain() {
         return Box::pin(write.run(front, &name, key, edit)).await;
     }
-    // A cluster of any version knows a plain write.
+    // Fast path for a write without conditions, TTL or retry id.
     let op = Op::Write(wire::Write::plain(key, edit));
     let _in_flight = front.admit(op.name()).map_err(|full| ApiError::of(&name, full))?;
     Ok(answer_data(&name, front.execute(op).await, false))

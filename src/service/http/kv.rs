@@ -1,4 +1,5 @@
-//! `/kv/KEY`: keys and values of any bytes, with the version of a value as its `ETag`, conditions on it, and TTLs.
+//! The route `/kv/KEY`, for binary keys and values. It supports TTLs and conditional requests, with a value's version
+//! as its `ETag`.
 
 use axum::{
     body::{Body, HttpBody},
@@ -28,12 +29,14 @@ use crate::{
 pub(super) use crate::client::KEY_PATH as PATH;
 pub use crate::client::key_path as path;
 
-/// Bodies that libraries send where a request has none.
+/// Placeholder bodies that HTTP libraries send for a request without a body.
 const EMPTY_BODIES: [&[u8]; 4] = [b"", b"{}", b"null", b"\"\""];
 
-/// The methods that a key takes. `POST` is a `PUT`: OpenTofu saves its state with it, after it has created resources.
+/// The methods allowed on `/kv/KEY`. `POST` is treated as `PUT` because OpenTofu uses it to save its state, and by then
+/// has already created the resources.
 static METHODS: [Method; 5] = [Method::GET, Method::HEAD, Method::PUT, Method::POST, Method::DELETE];
 
+/// Handles any request for `/kv/KEY`.
 pub(super) async fn kv<E: Env>(front: Front<E>, Parts { method, uri, headers, .. }: Parts, body: Body) -> Response {
     let (key, ttl) = match key_of(&uri).and_then(|key| Ok((key, ttl_of(&uri, &method)?))) {
         Ok(asked) => asked,
@@ -54,14 +57,14 @@ pub(super) async fn kv<E: Env>(front: Front<E>, Parts { method, uri, headers, ..
     };
     probe_each!(answer.as_ref().is_ok_and(is_served), "HTTP serves a key with", method, &METHODS);
     let mut answer = answer.unwrap_or_else(|error| plain_error(&error));
-    // After the request, which has corrected this node's route if that was stale.
+    // Look up the hint only after the request has run, because running it refreshes a stale entry in the route cache.
     if let Some(key) = hinted_key {
         add_hint(&mut answer, front.route_hint(Some(&key)));
     }
     answer
 }
 
-/// The key in the path. A question mark or a percent sign in it must be encoded.
+/// Returns the percent-decoded key from the path. Clients must encode any `?` or `%` in a key.
 fn key_of(uri: &Uri) -> Result<Bytes, ApiError> {
     let key = &uri.path()[PATH.len()..];
     let is_digit = |byte: Option<&u8>| byte.is_some_and(u8::is_ascii_hexdigit);
@@ -72,9 +75,9 @@ fn key_of(uri: &Uri) -> Result<Bytes, ApiError> {
     Ok(percent_decode_str(key).collect::<Vec<_>>().into())
 }
 
-/// The parameter `ttl`, which a write may have.
+/// Parses the `ttl` query parameter, which only `PUT` and `POST` accept.
 fn ttl_of(uri: &Uri, method: &Method) -> Result<Ttl, ApiError> {
-    // A wrong method gets 405, whatever its parameters are.
+    // Ignore the parameters of an unsupported method, so that the client gets 405 instead of 400.
     if !METHODS.contains(method) {
         return Ok(Ttl::Forever);
     }
@@ -85,7 +88,8 @@ fn ttl_of(uri: &Uri, method: &Method) -> Result<Ttl, ApiError> {
     parse::query_ttl(uri, takes_ttl, "/kv/KEY takes ttl=DURATION for a PUT or POST alone; a ? in a key is %3F")
 }
 
-/// `POST /import?key-bytes=&ttl=`: a `PUT` of a key that is too long for a URL. The body is the key, then the value.
+/// Handles `POST /import?key-bytes=&ttl=`, which is a `PUT` for keys too long for a URL. The body is the key followed
+/// by the value.
 pub(super) async fn import<E: Env>(
     Authorized(front): Authorized<E>,
     uri: Uri,
@@ -132,14 +136,14 @@ async fn get<E: Env>(
         Ok(found) => found,
         failed => return Ok(answer_data(name, failed, false)),
     };
-    // Its `found` tells it from a path that does not exist.
+    // Use the read error format: its `found` field distinguishes a missing key from the 404 for an unknown path.
     let Some(Found { version, millis_left, value }) = found else {
         return Ok(get_error(&ApiError::new(StatusCode::NOT_FOUND, name, "the key is missing")));
     };
     let tag = tag_of(version);
     let answer = match conditions.instead(Some(version)) {
         Some(status) => withheld(name, status, Some(version)),
-        // hyper leaves a length of zero out of the answer to HEAD.
+        // Set the length explicitly, because hyper omits a zero `Content-Length` from a response to HEAD.
         None if method == Method::HEAD => ([(header::CONTENT_LENGTH, value.len())], Bytes::new()).into_response(),
         None => {
             let answer = asked_part(name, headers, &tag, value);
@@ -150,7 +154,7 @@ async fn get<E: Env>(
     Ok(([(header::ETAG, tag)], ttl, [(header::ACCEPT_RANGES, "bytes")], answer).into_response())
 }
 
-/// The value, or the part of it that `Range` names.
+/// Builds the response with the whole value, or with the byte range that the `Range` header selects.
 fn asked_part(name: &str, headers: &HeaderMap, tag: &str, value: Bytes) -> Response {
     let length = value.len();
     let (range, answer) = match ranges::asked(headers, tag, length) {
@@ -161,14 +165,15 @@ fn asked_part(name: &str, headers: &HeaderMap, tag: &str, value: Bytes) -> Respo
         }
         Some(range) => {
             let places = format!("{}-{}", range.start, range.end - 1);
-            // A slice would keep the whole value in memory, and only its own bytes are counted.
+            // Copy the range. A slice would keep the whole value in memory, while only the slice's length is charged.
             (places, (StatusCode::PARTIAL_CONTENT, Bytes::copy_from_slice(&value[range])).into_response())
         }
     };
     ([(header::CONTENT_RANGE, format!("bytes {range}/{length}"))], answer).into_response()
 }
 
-/// A `PUT` with its TTL, or a `DELETE`. All that the head decides is refused before the body is read.
+/// Handles a `PUT` if `ttl` is `Some`, and a `DELETE` otherwise. Every check that needs only the headers runs before
+/// the body is read.
 async fn write<E: Env>(
     front: &Front<E>,
     headers: &HeaderMap,

@@ -1,12 +1,13 @@
-//! HTTP: the API, the port for monitoring, and Prophet's client URL. [`crate::port`] has their connections.
+//! The node's HTTP services: the client API, the monitoring port, and Prophet's client URL. [`crate::port`] manages
+//! their connections.
 //!
 //! Invariants:
-//! - each answer to a data request says whether it is done, did not happen, or may have happened (check L,
-//!   check `answer`);
-//! - each part of a request that would change its meaning is obeyed or refused
+//! - every response to a data request states whether the request succeeded, did not happen, or may have happened (check
+//!   L, check `answer`);
+//! - every header or parameter that would change the meaning of a request is either honoured or rejected, never ignored
 //!   (test `writes_refuse_headers_that_they_cannot_obey`);
-//! - views of the cluster are limited here, bodies and the other answers by [`crate::front`]
-//!   (test `long_heads_and_open_consoles_are_bounded`).
+//! - this module limits the memory of cluster status responses, and [`crate::front`] limits that of request bodies and
+//!   all other responses (test `long_heads_and_open_consoles_are_bounded`).
 
 mod admission;
 mod answers;

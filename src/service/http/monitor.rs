@@ -1,5 +1,5 @@
-//! The port for monitoring, `monitor.addr`: health, readiness and metrics, for callers without a certificate or a token.
-//! The API has the same routes, with the parts that may name a key or a user.
+//! The monitoring port (`monitor.addr`), which serves health, readiness and metrics without requiring a certificate or
+//! token. The client API has the same routes, and adds the details that may reveal a key or a user name.
 
 use axum::{
     Router as App,
@@ -20,10 +20,11 @@ use crate::{
     metrics::Audience,
 };
 
-/// Stands for the reason why a check fails, which is free text.
+/// Replaces the reason for a failed readiness check on the monitoring port. The real reason is free text, and may
+/// reveal a key or a user name.
 const REASON_ELSEWHERE: &str = "the reason is at /ready of the node's HTTP address";
 
-/// All routes of the port.
+/// Returns the router of the monitoring port.
 pub(crate) fn monitor<E: Env>(front: Front<E>) -> App {
     let app = routes! {
         "the port for monitoring serves", Front<E>,
@@ -46,7 +47,7 @@ async fn metrics<E: Env>(State(front): State<Front<E>>) -> Response {
     metrics_text(&front, Audience::Anyone)
 }
 
-/// The answer to `GET /ready`.
+/// Builds the response to `GET /ready`. Unauthenticated callers do not get the reasons for failed checks.
 pub(super) async fn readiness<E: Env>(front: &Front<E>, uri: &Uri, audience: Audience) -> Response {
     let parse::Readiness { is_verbose, is_strict } = match parse::readiness(uri) {
         Ok(asked) => asked,
@@ -62,7 +63,7 @@ pub(super) async fn readiness<E: Env>(front: &Front<E>, uri: &Uri, audience: Aud
     json(status, &ready)
 }
 
-/// The answer to `GET /metrics`.
+/// Builds the response to `GET /metrics`, in OpenMetrics text format.
 pub(super) fn metrics_text<E: Env>(front: &Front<E>, audience: Audience) -> Response {
     const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
     ([(header::CONTENT_TYPE, OPEN_METRICS)], front.metrics_text(audience)).into_response()

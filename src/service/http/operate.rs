@@ -1,4 +1,4 @@
-//! Requests of administrators: splits and operators.
+//! Admin routes for splitting shards, for listing and starting operators, and for recovering Prophet.
 
 use axum::{
     body::Body,
@@ -26,7 +26,7 @@ use crate::{
     wire::{self, AdminRequest, OperatorInfo},
 };
 
-/// `POST /split {"key": ...}`: the key becomes the first one of a new shard.
+/// Handles `POST /split {"key": ...}`: splits a shard so that the key becomes the first key of a new shard.
 pub(super) async fn split<E: Env>(front: Admin<E>, body: Body) -> Result<Response, ApiError> {
     let key = parse::split(&read_body(&front, body).await?, &front.limits)?;
     Ok(answer_data(&key, front.split(key.clone().into(), true).await, false))
@@ -47,7 +47,8 @@ impl From<Command> for AdminRequest {
     }
 }
 
-/// `POST /operators`: a command of an administrator. 200 says that it is decided and begins.
+/// Handles `POST /operators`: submits an admin command. A 200 means that the command was accepted and is starting, not
+/// that it has finished.
 pub(super) async fn admin<E: Env>(front: Admin<E>, body: Body) -> Result<Response, ApiError> {
     let command: Command = read_json(&front, body, "the body is not a command").await?;
     front.operate(command.into()).await?;
@@ -55,8 +56,8 @@ pub(super) async fn admin<E: Env>(front: Admin<E>, body: Body) -> Result<Respons
     Ok(done())
 }
 
-/// `POST /prophet {"lost": [...]}`: if Prophet has lost its majority with the nodes of these names, a member that is
-/// left goes on alone. 200 says that Prophet has a leader.
+/// Handles `POST /prophet {"lost": [...]}`. If losing the listed nodes has cost Prophet its quorum, a surviving member
+/// continues as the only member. A 200 means that Prophet has a leader.
 pub(super) async fn recover_prophet<E: Env>(front: Admin<E>, body: Body) -> Result<Response, ApiError> {
     let Lost { lost, stores } = read_json(&front, body, "the body names no nodes").await?;
     let stores = stores.map(|stores| Vec::from_iter(stores.into_iter().map(StoreId)));
@@ -64,12 +65,12 @@ pub(super) async fn recover_prophet<E: Env>(front: Admin<E>, body: Body) -> Resu
     Ok(done())
 }
 
-/// `GET /operators`: operators under way and recent ones, and decisions about stores.
+/// Handles `GET /operators`: lists running and recent operators, and Prophet's decisions about stores.
 pub(super) async fn operators<E: Env>(front: Viewer<E>) -> Result<Response, ApiError> {
     Ok(json(StatusCode::OK, &known_operators(&front).await?))
 }
 
-/// The operators that Prophet's leader knows.
+/// Fetches the running and recent operators from Prophet's leader.
 pub(super) async fn known_operators<E: Env>(front: &Viewer<E>) -> Result<Operators, Error> {
     let known = front.operators().await?;
     let decision = |wire::Decision { what, age_ms }| Decision { what, age_ms };
@@ -86,7 +87,7 @@ fn operator(OperatorInfo { shard, kind, steps, done, reason, outcome, age_ms, en
     Operator { shard: shard.0, kind, steps, done, reason, outcome, end, age_ms }
 }
 
-/// `GET /explain?shard=ID`: the reasons for the shard's present state.
+/// Handles `GET /explain?shard=ID`: returns the reasons for the shard's current state.
 pub(super) async fn explain<E: Env>(front: Viewer<E>, uri: Uri) -> Result<Response, ApiError> {
     let explanation = front.explain(parse::shard_id(&uri)?).await?;
     Ok(json(StatusCode::OK, &Explained { explanation, error: String::new() }))

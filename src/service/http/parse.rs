@@ -1,4 +1,4 @@
-//! Reads HTTP requests. Each mistake has an error text of its own.
+//! Parses and validates query parameters and simple JSON bodies. Each kind of invalid input gets its own error message.
 
 use std::collections::BTreeMap;
 
@@ -12,16 +12,16 @@ use crate::{
     wire::{CutId, Edit, Ttl},
 };
 
-/// The header of an answer with the rest of a TTL.
+/// The response header that reports a key's remaining TTL.
 pub(super) const TTL: HeaderName = HeaderName::from_static("ttl");
 
-/// With this header a write may be sent again.
+/// The request header that makes a write safe to retry.
 pub(super) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
-/// Bytes of its longest value.
+/// Maximum length of an `Idempotency-Key`, in bytes.
 pub(super) const ID_BYTES_MAX: usize = 255;
 
-/// The body of `POST /set`.
+/// Parses the body of `POST /set` into the key and the change.
 pub(super) fn set(body: &[u8], limits: &Limits) -> Result<(String, Edit), ApiError> {
     let mut fields = fields(body, &["key", "value"])?;
     let key = key_field(&mut fields, limits)?;
@@ -30,12 +30,13 @@ pub(super) fn set(body: &[u8], limits: &Limits) -> Result<(String, Edit), ApiErr
     Ok((key, Edit::Put(value.into())))
 }
 
-/// The body of `POST /delete`.
+/// Parses the body of `POST /delete` into the key and the change.
 pub(super) fn delete(body: &[u8], limits: &Limits) -> Result<(String, Edit), ApiError> {
     Ok((key_field(&mut fields(body, &["key"])?, limits)?, Edit::Remove))
 }
 
-/// The parameter `ttl`, if the request `takes_ttl`. Any other parameter is refused with `hint`.
+/// Parses a query that may contain only `ttl`, and that only if `takes_ttl`. Any other parameter is rejected, with
+/// `hint` in the error message.
 pub(super) fn query_ttl(uri: &Uri, takes_ttl: bool, hint: &str) -> Result<Ttl, ApiError> {
     let mut parsed = Ttl::Forever;
     for (name, value) in parameters(uri)? {
@@ -54,7 +55,8 @@ pub(super) fn ttl(value: &str) -> Result<Ttl, ApiError> {
     Ok(Ttl::Millis(millis.ok_or_else(|| ApiError::bad("", valid()))?))
 }
 
-/// The `Idempotency-Key` of a request.
+/// Returns the request's `Idempotency-Key` header, if any. Fails if it is empty, too long, or repeated with different
+/// values.
 pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<HeaderValue>, ApiError> {
     let name = headers.get(IDEMPOTENCY_KEY);
     if let Some(bytes) = name.map(HeaderValue::len).filter(|bytes| !(1..=ID_BYTES_MAX).contains(bytes)) {
@@ -66,17 +68,17 @@ pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<HeaderValue>
     Ok(name.cloned())
 }
 
-/// The parameter `cut`.
+/// Parses the value of the `cut` parameter, the id of a consistent snapshot.
 pub(super) fn cut(value: &str) -> Result<CutId, ApiError> {
     value.parse().map_err(|_| ApiError::bad("", format!("cut={value}: the cut of an earlier answer is valid")))
 }
 
-/// The key of `POST /split`.
+/// Parses the body of `POST /split`, and returns the split key.
 pub(super) fn split(body: &[u8], limits: &Limits) -> Result<String, ApiError> {
     key_field(&mut fields(body, &["key"])?, limits)
 }
 
-/// `GET /explain?shard=ID`.
+/// Parses the shard id from `GET /explain?shard=ID`.
 pub(super) fn shard_id(uri: &Uri) -> Result<ShardId, ApiError> {
     let mut shard = None;
     for (name, value) in parameters(uri)? {
@@ -91,7 +93,7 @@ pub(super) fn shard_id(uri: &Uri) -> Result<ShardId, ApiError> {
     shard.ok_or_else(|| ApiError::bad("", "the parameter shard is missing: /explain?shard=..."))
 }
 
-/// The key of `GET /get?key=...`.
+/// Parses the key from `GET /get?key=...`.
 pub(super) fn get(uri: &Uri, limits: &Limits) -> Result<String, ApiError> {
     let mut key = None;
     for (name, value) in query(uri)? {
@@ -106,7 +108,7 @@ pub(super) fn get(uri: &Uri, limits: &Limits) -> Result<String, ApiError> {
     Ok(key)
 }
 
-/// Whether `GET /shards` asks for this node's shards alone.
+/// Returns whether `GET /shards` requests only this node's shards (`local=true`).
 pub(super) fn is_local(uri: &Uri) -> Result<bool, ApiError> {
     let mut local = false;
     for (name, value) in parameters(uri)? {
@@ -142,7 +144,7 @@ pub(super) fn readiness(uri: &Uri) -> Result<Readiness, ApiError> {
     Ok(asked)
 }
 
-/// `GET /status?can-stop=NODE`.
+/// Parses the optional node name from `GET /status?can-stop=NODE`.
 pub(super) fn node_to_stop(uri: &Uri) -> Result<Option<String>, ApiError> {
     let mut node = None;
     for (name, value) in query(uri)? {
@@ -157,7 +159,8 @@ pub(super) fn node_to_stop(uri: &Uri) -> Result<Option<String>, ApiError> {
     Ok(node)
 }
 
-/// As [`query`], for parameters that have one value each.
+/// Returns the decoded query parameters by name. Unlike [`query`], rejects a parameter that is repeated with different
+/// values.
 pub(super) fn parameters(uri: &Uri) -> Result<BTreeMap<String, String>, ApiError> {
     let mut parameters = BTreeMap::new();
     for (name, value) in query(uri)? {
@@ -169,8 +172,8 @@ pub(super) fn parameters(uri: &Uri) -> Result<BTreeMap<String, String>, ApiError
     Ok(parameters)
 }
 
-/// The parameters, percent-decoded. A plus sign is a space, as HTML forms write it and curl's `--data-urlencode`
-/// expects; a plus itself is `%2B`.
+/// Returns the percent-decoded query parameters in order. A plus sign decodes to a space, as HTML forms and curl's
+/// `--data-urlencode` expect, so a literal plus must be sent as `%2B`.
 pub(super) fn query(uri: &Uri) -> Result<Vec<(String, String)>, ApiError> {
     let pairs = uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty());
     pairs
@@ -222,11 +225,11 @@ fn check_key(key: &str, limits: &Limits) -> Result<(), ApiError> {
     check_key_bytes(key, key.len(), limits)
 }
 
-/// Refuses a key of so many bytes if it is too long, or empty. `name` is the key as text.
+/// Rejects a key length of zero or above the limit. `name` is the key as text, for the error response.
 pub(super) fn check_key_bytes(name: &str, bytes: usize, limits: &Limits) -> Result<(), ApiError> {
     let max = limits.key_bytes_max;
     if bytes == 0 || bytes > max {
-        // A key over the limit is not sent back.
+        // Do not echo an oversized key in the response.
         let echo = if bytes > max { "" } else { name };
         return Err(ApiError::bad(echo, format!("key: {bytes} bytes; 1 to {max} are valid")));
     }

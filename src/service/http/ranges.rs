@@ -1,4 +1,4 @@
-//! `/watch`, `/delete-range`, `/merge` and `/presplit`.
+//! Routes that work on key ranges and shard boundaries: `/watch`, `/delete-range`, `/merge` and `/presplit`.
 
 use axum::{
     Extension,
@@ -24,7 +24,7 @@ use crate::{
     watch::Ids,
 };
 
-/// `GET /watch`, and `POST /watch` with the parameters as JSON.
+/// Handles `GET /watch`, and `POST /watch`, which takes the same parameters as a JSON body.
 pub(super) async fn watch<E: Env>(
     Authorized(front): Authorized<E>,
     method: Method,
@@ -44,7 +44,7 @@ pub(super) async fn watch<E: Env>(
     answer.await.unwrap_or_else(|error| plain_error(&error))
 }
 
-/// `POST /delete-range`.
+/// Handles `POST /delete-range`: deletes all keys in a range or with a prefix.
 pub(super) async fn delete_range<E: Env>(Authorized(front): Authorized<E>, body: Body) -> Response {
     let deleted = async {
         demand_writer(front.caller())?;
@@ -55,7 +55,7 @@ pub(super) async fn delete_range<E: Env>(Authorized(front): Authorized<E>, body:
     deleted.await.map_or_else(|error| plain_error(&error), |()| json(StatusCode::OK, &Outcome::default()))
 }
 
-/// `POST /merge {"key": ...}`: the shard that begins at the key becomes a part of the one before it.
+/// Handles `POST /merge {"key": ...}`: merges the shard that starts at the key into its left neighbour.
 pub(super) async fn merge<E: Env>(front: Admin<E>, body: Body) -> Response {
     match read(&front, body).await.and_then(|boundary| keys::boundary(boundary, &front.limits)) {
         Err(error) => plain_error(&error),
@@ -66,7 +66,8 @@ pub(super) async fn merge<E: Env>(front: Admin<E>, body: Body) -> Response {
     }
 }
 
-/// `POST /presplit {"key": ...}`: a split ahead of a load. Unlike that of `/split`, its boundary may be merged away.
+/// Handles `POST /presplit {"key": ...}`: splits a shard ahead of a bulk load. Unlike `/split`, this does not pin the
+/// boundary, so a later merge may remove it.
 pub(super) async fn presplit<E: Env>(front: Admin<E>, body: Body) -> Response {
     match read(&front, body).await.and_then(|boundary| keys::boundary(boundary, &front.limits)) {
         Err(error) => plain_error(&error),
@@ -77,10 +78,11 @@ pub(super) async fn presplit<E: Env>(front: Admin<E>, body: Body) -> Response {
     }
 }
 
+/// Reads a request body and parses it as a JSON object.
 pub(super) async fn read<E: Env, T: DeserializeOwned>(front: &Front<E>, body: Body) -> Result<T, ApiError> {
     let body = read_body(front, body).await?;
     let text = body.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&body);
-    // serde would also take the fields as a list, in their order.
+    // Require an object explicitly, because serde would also accept the fields as a positional array.
     if !text.trim_ascii_start().starts_with(b"{") {
         return Err(ApiError::bad("", "the body is not a JSON object"));
     }

@@ -1,4 +1,4 @@
-//! `GET /recovery?lost=NAME&lost=NAME`: the result that giving up these stores would have. It changes nothing.
+//! `GET /recovery?lost=NAME&lost=NAME`: a dry run that shows what giving up the listed stores would do.
 
 use axum::{
     http::{StatusCode, Uri},
@@ -62,6 +62,7 @@ pub(super) async fn preview<E: Env>(front: Viewer<E>, uri: Uri) -> Response {
     }
 }
 
+/// Returns the node names in the repeated query parameter `lost`.
 fn lost(uri: &Uri) -> Result<Vec<String>, ApiError> {
     let value = |(name, value): (String, String)| match name.as_str() {
         "lost" => Ok(value),

@@ -1,4 +1,5 @@
-//! The parts of a request beside its path. Each that has a meaning is obeyed or refused, as RFC 9110 describes it.
+//! Parsers for a request's headers, parameters and body. Anything that affects the meaning of a request is either
+//! honoured as RFC 9110 describes, or rejected.
 
 pub(super) mod batch;
 pub(super) mod conditions;

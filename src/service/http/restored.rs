@@ -1,4 +1,5 @@
-//! `/restored`: a node's part in a restore from snapshots, and the decisions for which that restore waits.
+//! `/restored`: shows this node's state in a restore from volume snapshots, and accepts the administrator's decisions
+//! that the restore is waiting for.
 
 use axum::{body::Body, http::StatusCode, response::Response};
 

@@ -1,4 +1,4 @@
-//! Tables of routes. A request with another method than its path takes, or for an unknown path, is refused here.
+//! Builds axum routers from route tables, and rejects requests with an unknown path or an unsupported method.
 
 use std::sync::Arc;
 
@@ -18,15 +18,15 @@ use super::{
     request::{conditions::Conditions, head::is_read},
 };
 
-/// The paths whose reads check their parameters.
+/// The paths whose GET handlers validate their own query parameters. On other paths, a query is ignored with a warning.
 const WITH_PARAMETERS: [&str; 8] =
     ["/scan", "/watch", "/export", "/explain", "/recovery", "/shards", "/status", "/ready"];
 
-/// Bytes of a body that says nothing, such as `{}` or `null`.
+/// Maximum length of a placeholder body such as `{}` or `null`, which is treated as no body.
 const EMPTY_BODY_BYTES_MAX: u64 = 4;
 
-/// A router with this state, from a handler for each path and method. Each route is a probe, whose name begins with
-/// `$title`. The handler of GET answers HEAD too, and axum drops the body.
+/// Builds a router with the state type `$state` from a table of paths, methods and handlers. Each route also declares a
+/// probe whose name starts with `$title`. GET handlers serve HEAD too, and axum drops the body.
 macro_rules! routes {
     ($title:literal, $state:ty, $($path:literal: $($method:ident $handler:expr),+;)+) => {{
         use axum::{handler::Handler, http::Method};
@@ -42,15 +42,17 @@ macro_rules! routes {
 }
 pub(super) use routes;
 
-/// One method of a path. All endpoints have one type, since axum compiles its layers again for each type of handler.
+/// The handler for one method of a path. The handler's type is erased, because axum would otherwise monomorphize its
+/// layers once per handler.
 #[derive(Clone)]
 pub(super) struct Endpoint<S> {
     pub method: Method,
     pub handler: fn(Request, S) -> BoxFuture<'static, Response>,
+    /// Fires the route's probe if the response shows that the request was served.
     pub probe: fn(&Response),
 }
 
-/// A router for these paths, see [`routes`].
+/// Builds a router from paths and their endpoints. Use it through the [`routes`] macro.
 #[allow(clippy::disallowed_methods, reason = "these routes are declared as probes")]
 pub(super) fn router<S: Clone + Send + Sync + 'static>(paths: &[(&str, &[Endpoint<S>])]) -> Router<S> {
     let mut router = Router::new();
@@ -72,12 +74,13 @@ async fn dispatch<S>(endpoints: Arc<[Endpoint<S>]>, state: S, request: Request) 
     answer
 }
 
-/// GET for HEAD, otherwise the method itself.
+/// Maps HEAD to GET, and returns any other method unchanged.
 pub(super) fn as_get(method: &Method) -> Method {
     if is_read(method) { Method::GET } else { method.clone() }
 }
 
-/// Calls a handler, and obeys the parts of a read that no handler looks at. None of their answers has an `ETag`.
+/// Calls a handler. For reads, also deals with what the handlers ignore: conditional headers, and an unexpected body or
+/// query. None of these routes has an `ETag`.
 async fn call<F: Future<Output = Response>>(request: Request, handler: impl FnOnce(Request) -> F) -> Response {
     if !is_read(request.method()) {
         return handler(request).await;
@@ -85,7 +88,8 @@ async fn call<F: Future<Output = Response>>(request: Request, handler: impl FnOn
     let (path, has_body) = (request.uri().path(), request.body().size_hint().lower() > EMPTY_BODY_BYTES_MAX);
     let has_query = request.uri().query().is_some_and(|query| !query.is_empty());
     let has_surplus = has_body || has_query && !WITH_PARAMETERS.contains(&path);
-    // Without their optional parameters these would answer another question.
+    // Reject the body, which probably holds the parameters. These routes would otherwise run with their defaults and
+    // return something other than what the client wanted.
     if has_body && matches!(path, "/scan" | "/watch" | "/export" | "/status" | "/recovery") {
         return plain_error(&ApiError::bad("", format!("GET {path} takes no body; its parameters are in the URL")));
     }
@@ -106,12 +110,12 @@ async fn call<F: Future<Output = Response>>(request: Request, handler: impl FnOn
     answer
 }
 
-/// Whether the request was carried out.
+/// Returns whether the request was carried out, that is, whether the status is 2xx or 3xx.
 pub(super) fn is_served(answer: &Response) -> bool {
     answer.status().is_success() || answer.status().is_redirection()
 }
 
-/// The answer to a request for a path that takes only these methods.
+/// Builds the 405 response for a path that allows only `methods`.
 pub(super) fn wrong_method(request: &Request, methods: &[Method]) -> Response {
     let why = format!("{} {}: this path takes {}", request.method(), request.uri().path(), list(methods, " and "));
     let answer = plain_error(&ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "", why));

@@ -1,15 +1,15 @@
-//! Rows with any bytes as text: `KEY TAB VALUE` in a line, with escapes. Exports and `inspect --rows` write such text,
-//! and `ctl load` and `ctl verify` read it. Lines that begin with `#` are comments.
+//! The text format for binary rows: one `KEY TAB VALUE` per line, with escape sequences. Lines that start with `#` are
+//! comments. Exports and `inspect --rows` write this format, and `ctl load` and `ctl verify` read it.
 
-/// The first line of such a file.
+/// The header line of a file of exported rows.
 pub const FIRST_LINE: &str = "# matrixkv rows";
 
-/// `bytes` without TABs and line ends. Bytes that are not UTF-8 are written as `\xNN`.
+/// Escapes `bytes` into text without tabs or line breaks. Bytes that are not valid UTF-8 are written as `\xNN`.
 pub fn escape(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
         let mut rest = chunk.valid();
-        // At the beginning of a line it would be a comment.
+        // Escape a leading `#`, which would turn the line into a comment.
         if let Some(after) = rest.strip_prefix('#').filter(|_| text.is_empty()) {
             text.push_str("\\x23");
             rest = after;
@@ -33,15 +33,16 @@ pub fn escape(bytes: &[u8]) -> String {
     text
 }
 
+/// Returns the offset of the first backslash, tab or line break in `bytes`.
 fn first_escape(bytes: &[u8]) -> Option<usize> {
     let needs_escape = |byte: &u8| (*byte == b'\\') | (*byte == b'\t') | (*byte == b'\n') | (*byte == b'\r');
-    // Without an early exit the compiler tests a whole block at once.
+    // `fold` has no early exit, so the compiler can vectorize the check of each block.
     let is_plain = |block: &&[u8; 16]| !block.iter().fold(false, |found, byte| found | needs_escape(byte));
     let plain = 16 * bytes.as_chunks().0.iter().take_while(is_plain).count();
     Some(plain + bytes[plain..].iter().position(needs_escape)?)
 }
 
-/// The bytes that [`escape`] was given; `None` if `text` has an escape that it never writes.
+/// Reverses [`escape`]. Returns `None` if `text` contains an invalid escape sequence.
 pub fn unescape(text: &str) -> Option<Vec<u8>> {
     let (mut bytes, mut rest) = (Vec::with_capacity(text.len()), text);
     while let Some((before, after)) = rest.split_once('\\') {

@@ -1,4 +1,4 @@
-//! The samples of all nodes as the console's charts take them.
+//! Converts the load samples of all nodes into the JSON for the console's charts.
 
 use serde::Serialize;
 
@@ -11,22 +11,24 @@ use crate::{
     wire::{LoadSample, Recorded, TelemetryCursor},
 };
 
-/// Records in one event. A page that opens on a large cluster gets the hour in several events.
+/// Maximum number of telemetry records per event. A console that opens on a large cluster receives the past hour in
+/// several events.
 const RECORDS_MAX: usize = 8000;
 
-/// The console's event `samples`. Times are milliseconds since 1970, by the clock of the console's node.
+/// The payload of the console's `samples` event. Times are Unix milliseconds, by the clock of the node that serves the
+/// console.
 #[derive(Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) struct Samples {
     now: i64,
-    /// Whether the page is to forget the samples of an earlier stream.
+    /// Whether this is the stream's first event, so that the page must discard samples from an earlier stream.
     is_first: bool,
-    /// The upper limits of the buckets of `requests`, in milliseconds. The last bucket has no limit.
+    /// Upper bounds of the latency buckets in a sample's `requests`, in milliseconds. The last bucket is unbounded.
     limits: Vec<f64>,
     runs: Vec<Run>,
 }
 
-/// The new samples of one run of a node.
+/// The new load samples from one incarnation of a node.
 #[derive(Serialize)]
 #[serde(rename_all = "kebab-case")]
 struct Run {
@@ -36,7 +38,7 @@ struct Run {
     samples: Vec<Sample>,
 }
 
-/// A [`LoadSample`] with its time.
+/// The JSON form of a [`LoadSample`], with its timestamp.
 #[derive(Serialize)]
 struct Sample {
     at: i64,
@@ -49,16 +51,17 @@ struct Sample {
 }
 
 impl Samples {
-    /// The samples behind `cursor`, which advances past them.
+    /// Collects the samples after `cursor`, and advances the cursor past them.
     pub fn take(telemetry: &Telemetry, now: Instant, cursor: &mut TelemetryCursor) -> Samples {
         let is_first = cursor.is_empty();
         let epoch = telemetry.epoch_ms();
-        // A page may stay open for months, while runs come and go.
+        // Drop incarnations that the telemetry no longer has. A console may stay open for months, and the cursor would
+        // grow with every node restart.
         let known = telemetry.cursor();
         cursor.retain(|run, _| known.contains_key(run));
         let mut runs = Vec::new();
         for (info, records) in telemetry.behind(cursor, RECORDS_MAX) {
-            // The page knows nodes by their stores, so these samples wait until the node has registered.
+            // The page identifies nodes by store id, so hold these samples back until the node has registered.
             if info.store.is_none() {
                 continue;
             }

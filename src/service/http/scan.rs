@@ -1,4 +1,4 @@
-//! `GET /scan`: a page of rows, of keys alone, or their count; forwards or backwards.
+//! `GET /scan`: returns a page of rows or keys, in ascending or descending order, or counts the keys in a range.
 
 use axum::{
     http::{HeaderMap, StatusCode, Uri},
@@ -26,21 +26,23 @@ use crate::{
     wire::{CutId, ScanDetail, TimedValue, decode},
 };
 
-/// Rows in a page of a scan by default.
+/// Default number of rows per scan page.
 const SCAN_ROWS: usize = 100;
-/// Rows in a page of a scan at most.
+/// Maximum number of rows per scan page.
 const SCAN_ROWS_MAX: usize = 10_000;
-/// Bytes of keys and values in a page of a scan, about.
+/// Approximate maximum size of the keys and values in a scan page, in bytes.
 const SCAN_BYTES_MAX: Threshold<usize> = threshold!("scan-page-bytes", 1 << 20);
-/// Keys that one request counts by default and at most, so that it ends within a client's timeout.
+/// Default and maximum number of keys that one request counts. The limit lets a count finish within a client's timeout.
 const COUNT_KEYS_MAX: usize = 1_000_000;
 
-/// The start of the next page as text. If `next` is not UTF-8, the first possible key after the `last` one will do.
+/// Returns the start key of the next page as text. If `next` is not UTF-8, falls back to the smallest key after `last`,
+/// which resumes the scan at the same row.
 fn next_text(next: Vec<u8>, last: Option<&[u8]>) -> Option<String> {
     let after_last = || String::from_utf8([last?, &[0]].concat()).ok();
     String::from_utf8(next).ok().or_else(after_last)
 }
 
+/// Encodes a page of a scan as a JSON response.
 fn page<E: Env>(
     front: &Front<E>,
     rows: &[(Bytes, Bytes)],
@@ -63,12 +65,14 @@ fn page<E: Env>(
         json.exact_field(r#","key-base64""#, key)?;
         json.raw("}");
     }
-    // Behind the last key of a descending page lie the rows that it has shown.
+    // The fallback in `next_text` works only for ascending scans. In a descending page, the keys after the last one
+    // have already been returned.
     let last = rows.last().filter(|_| order == Order::Ascending).map(|(key, _)| &key[..]);
     json.rest_of(START, &without_rows(next, last, cut));
     Ok(json.finish()?)
 }
 
+/// Decodes a [`TimedValue`], and appends its value, remaining TTL and stamp to `json`.
 fn write_timed(json: &mut Escaped<'_>, row: &Bytes) -> Result<(), Error> {
     let TimedValue { value, millis_left, stamp } = decode(row).map_err(|_| Error::unexpected_reply("a scan"))?;
     json.value(&value)?;
@@ -81,7 +85,8 @@ fn write_timed(json: &mut Escaped<'_>, row: &Bytes) -> Result<(), Error> {
     Ok(())
 }
 
-/// The fields of a page that say where the scan goes on, after the `last` key of that page.
+/// Returns a page without rows, with only the fields that a client needs to continue the scan. `last` is the page's
+/// last key.
 fn without_rows(next: Option<Bytes>, last: Option<&[u8]>, cut: Option<CutId>) -> Scanned {
     let cut = cut.filter(|_| next.is_some()).map(|cut| cut.to_string());
     let next_base64 = next.as_deref().and_then(exact);
@@ -89,7 +94,7 @@ fn without_rows(next: Option<Bytes>, last: Option<&[u8]>, cut: Option<CutId>) ->
     Scanned { rows: Vec::new(), next, next_base64, cut, count: None, error: String::new() }
 }
 
-/// The parameters of a scan.
+/// The parsed parameters of `GET /scan`.
 struct Scan {
     range: KeyRange,
     order: Order,
@@ -98,19 +103,22 @@ struct Scan {
     detail: ScanDetail,
 }
 
-/// The moment that a scan shows.
+/// The consistency level of a scan.
 #[derive(Clone, Copy)]
 enum Moment {
-    /// `consistent=false`: each key shows one of its own.
+    /// `consistent=false`: each key may be read at a different point in time.
     PerKey,
-    /// The default: all keys show one that lies within the request.
+    /// The default: all keys of the page are read at one point in time during the request.
     OfResponse,
-    /// `consistent=true`: likewise, and a cut keeps it for the later pages.
+    /// `consistent=true`: the page is read at one point in time, and a new consistent snapshot preserves it for later
+    /// pages.
     New,
+    /// `cut=ID`: the page is read from an existing consistent snapshot.
     Of(CutId),
 }
 
-/// `GET /scan?prefix=&start=&end=&limit=&reverse=&consistent=&cut=&keys-only=&count-only=`; keys also in base64.
+/// Handles `GET /scan?prefix=&start=&end=&limit=&reverse=&consistent=&cut=&keys-only=&count-only=`. The key parameters
+/// also have `-base64` forms.
 pub(super) async fn scan<E: Env>(Authorized(front): Authorized<E>, uri: Uri, headers: HeaderMap) -> Response {
     let Scan { range, order, rows_max, moment, detail } = match parameters(&uri, &front.limits) {
         Ok(asked) => asked,
@@ -119,7 +127,8 @@ pub(super) async fn scan<E: Env>(Authorized(front): Authorized<E>, uri: Uri, hea
     let is_timed = headers.contains_key(WANT_TTLS.0) && !front.lacks(ClusterVersion::SAFE_DEFAULTS);
     let detail = if is_timed && detail == ScanDetail::Values { ScanDetail::Timed } else { detail };
     let bytes_max = SCAN_BYTES_MAX.get();
-    // A cut counts nothing itself, so its keys wait in memory even for a count.
+    // A consistent snapshot cannot count keys without returning them. Fetch the keys instead, and cap their number,
+    // since they are held in memory.
     let cut_detail = if detail == ScanDetail::Count { ScanDetail::Keys } else { detail };
     let cut_rows_max = rows_max.min(SCAN_ROWS_MAX);
     let scanned = match moment {
@@ -165,7 +174,8 @@ fn parameters(uri: &Uri, limits: &Limits) -> Result<Scan, ApiError> {
             "start" => range.start = value.into_bytes(),
             "start-base64" => {
                 let start = base64(&name, &value)?;
-                // `start` comes first in the map. A client may send both forms of `next`, see `next_text`.
+                // The map is sorted, so `start` is already parsed. A client may send both forms of the previous page's
+                // `next`, and they can differ, see `next_text`.
                 let is_next = range.start.ends_with(&[0]) && range.start < start;
                 if !(range.start.is_empty() || start.is_empty() || range.start == start || is_next) {
                     return Err(ApiError::bad("", "start and start-base64 name different keys"));
@@ -177,7 +187,7 @@ fn parameters(uri: &Uri, limits: &Limits) -> Result<Scan, ApiError> {
             "end" => range.end = value.into_bytes(),
             "end-base64" => {
                 let end = base64(&name, &value)?;
-                // `end` comes first in the map.
+                // The map is sorted, so `end` is already parsed.
                 if !(range.end.is_empty() || end.is_empty() || range.end == end) {
                     return Err(ApiError::bad("", "end and end-base64 name different keys"));
                 }
@@ -208,7 +218,8 @@ fn parameters(uri: &Uri, limits: &Limits) -> Result<Scan, ApiError> {
         let limit = value.parse().ok().filter(|limit| (1..=rows_most).contains(limit));
         limit.ok_or_else(|| ApiError::bad("", format!("limit={value}: 1 to {rows_most} are valid")))
     })?;
-    // A `next` may lie just behind the longest key, see `next_text`.
+    // Allow one extra zero byte: the previous page's `next` may be the successor of a maximum-length key, see
+    // `next_text`.
     let is_too_long = |bound: &[u8]| bound.strip_suffix(&[0]).unwrap_or(bound).len() > key_bytes_max;
     if is_too_long(&range.start) || is_too_long(&range.end) {
         return Err(ApiError::bad("", format!("start and end: 0 to {key_bytes_max} bytes are valid")));
@@ -223,7 +234,8 @@ fn parameters(uri: &Uri, limits: &Limits) -> Result<Scan, ApiError> {
         if !range.end.is_empty() && *range.end <= *prefix {
             return Err(ApiError::bad("", "end: comes before all keys with the prefix"));
         }
-        // Beside the prefix, a `start` or the `end` of a reverse scan is the `next` of the page before.
+        // Together with a prefix, `start` (or `end` in a reverse scan) is the previous page's `next`, so scan the
+        // intersection.
         let rest = range.shared_with(&KeyRange::of_prefix(&prefix));
         range = rest.ok_or_else(|| ApiError::bad("", "start: comes after all keys with the prefix"))?;
     }

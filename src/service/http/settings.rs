@@ -1,4 +1,4 @@
-//! `/config`: the settings of the cluster, which Prophet's group holds.
+//! `/config`: reads and changes the cluster-wide settings, which Prophet's raft group stores.
 
 use axum::{body::Body, http::StatusCode, response::Response};
 
@@ -15,7 +15,7 @@ use crate::{
     probe::probe_each,
 };
 
-/// `GET /config`.
+/// Handles `GET /config`: lists all cluster settings with their current values.
 pub(super) async fn show<E: Env>(front: Viewer<E>) -> Result<Response, ApiError> {
     let settings = front.settings().await?.describe().into_iter().map(setting).collect();
     Ok(json(StatusCode::OK, &Settings { settings, error: String::new() }))
@@ -25,7 +25,8 @@ fn setting(SettingInfo { key, value, valid, meaning }: SettingInfo) -> Setting {
     Setting { key: key.into(), value, valid, meaning: meaning.into() }
 }
 
-/// `POST /config {"key": ..., "value": ...}`: 200 says that the cluster has the new value.
+/// Handles `POST /config {"key": ..., "value": ...}`: changes one setting. A 200 means that the cluster has stored the
+/// new value.
 pub(super) async fn set<E: Env>(front: Admin<E>, body: Body) -> Result<Response, ApiError> {
     let Change { key, value } = read_json(&front, body, "the body is not a key with its value").await?;
     front.set(key.clone(), value).await?;
@@ -33,7 +34,7 @@ pub(super) async fn set<E: Env>(front: Admin<E>, body: Body) -> Result<Response,
     Ok(done())
 }
 
-/// The names of all settings, without their sections.
+/// Returns the names of all cluster settings, without their section prefixes.
 fn names() -> Vec<&'static str> {
     Config::default().cluster.describe().iter().map(|setting| setting.key).collect()
 }

@@ -1,4 +1,5 @@
-//! Writes the events of a watch, for as long as its client stays and reads.
+//! Streams the events of a watch over an HTTP/1 connection, for as long as the client stays connected and keeps
+//! reading.
 
 use std::{
     io::{self, IoSlice},
@@ -15,25 +16,26 @@ use crate::{
     watch::Watcher,
 };
 
-/// A connection that takes no byte for this time is closed if the node is short of memory for watchers. Otherwise
-/// the stream's own time-out ends it.
+/// How long a write may make no progress before the connection is closed, if the node is short of memory for watchers.
+/// Without memory pressure, only the underlying stream's own timeout applies.
 const STALL: Duration = Duration::from_secs(2);
 
-/// An extension of a response, whose body is then the events of `watcher`.
+/// Returns a response extension that takes over the connection, and streams the events of `watcher` as the body.
 pub(super) fn events<E: Env>(env: E, watcher: Watcher<E>) -> Takeover<E> {
     let watcher = Box::new(watcher);
     Takeover::new(move |stream, head, is_chunked| Box::pin(Streamed { head, is_chunked, watcher }.run(env, stream)))
 }
 
-/// An answer that is still to be written.
+/// A watch response that is written directly to the connection, bypassing hyper.
 struct Streamed<E: Env> {
+    /// The encoded status line and headers.
     head: Vec<u8>,
     is_chunked: bool,
     watcher: Box<Watcher<E>>,
 }
 
 impl<E: Env> Streamed<E> {
-    /// Writes the answer until the watch ends or the client is gone.
+    /// Writes the response until the watch ends or the client disconnects.
     async fn run(mut self, env: E, mut stream: E::Stream) {
         if let Err(error) = self.write_all(&env, &mut stream).await {
             log::debug!(%error, "a watch ended early");
@@ -53,7 +55,7 @@ impl<E: Env> Streamed<E> {
                 pieces = self.watcher.next() => pieces,
                 () = closed(stream) => return Ok(()),
             };
-            // The last chunk is empty.
+            // When the watch has ended, this writes an empty chunk, which terminates a chunked body.
             self.write_chunk(env, stream, pieces.as_deref().unwrap_or_default()).await?;
             if pieces.is_none() {
                 return within(env, STALL, stream.shutdown()).await.unwrap_or(Ok(()));
@@ -87,12 +89,13 @@ impl<E: Env> Streamed<E> {
     }
 }
 
-/// The bytes that were written; `None` once all are flushed, which TLS needs.
+/// Writes part of `rest` and returns the number of bytes written. If `rest` is empty, flushes the stream, which TLS
+/// requires, and returns `None`.
 async fn write_some(stream: &mut (impl AsyncWrite + Unpin), rest: &[IoSlice<'_>]) -> io::Result<Option<usize>> {
     if rest.is_empty() { stream.flush().await.map(|()| None) } else { stream.write_vectored(rest).await.map(Some) }
 }
 
-/// Resolves when the client has closed its side. Nothing that it sends has a meaning.
+/// Resolves when the client has closed its side of the connection. Any data that it sends is discarded.
 async fn closed(stream: &mut (impl AsyncRead + Unpin)) {
     while stream.read(&mut [0; 64]).await.is_ok_and(|bytes| bytes > 0) {}
 }

@@ -12,28 +12,29 @@ use crate::{
     wire::EventKind,
 };
 
-/// The neighbours of a node notice its silence within this time of each other.
+/// Time window in which identical reports about a node count as one event, in milliseconds. A node's peers all detect
+/// that it is unreachable within this time of each other.
 const SAME_EVENT_MS: u64 = 15_000;
 
 pub(super) async fn show<E: Env>(front: Viewer<E>) -> Response {
     json(StatusCode::OK, &collect(&front).await)
 }
 
-/// Copies the latest telemetry of all nodes, and returns its events.
+/// Fetches the latest telemetry from all nodes, and returns its events as a timeline.
 pub(super) async fn collect<E: Env>(front: &Viewer<E>) -> Timeline {
     let telemetry = &front.metrics.telemetry;
     let answers = front.checker().copy_telemetry(telemetry, usize::MAX).await;
     let missing_nodes =
         answers.into_iter().filter(|(_, has_answered)| !has_answered).map(|(info, _)| info.name).collect();
     let mut events = telemetry.events();
-    // Commands have keys and the names of users.
+    // Show command events only to administrators, because they contain keys and user names.
     if front.again().caller().demand(Role::Admin).is_err() {
         events.retain(|event| event.kind != EventKind::Command);
     }
     Timeline { events: join_witnesses(events), missing_nodes, error: String::new() }
 }
 
-/// Makes one event of the reports of several nodes on the same peer.
+/// Merges the reports of several nodes about the same peer into one timeline event.
 fn join_witnesses(events: Vec<Event>) -> Vec<TimelineEvent> {
     let mut joined: Vec<TimelineEvent> = Vec::new();
     for Event { unix_ms, kind, text, node } in events {

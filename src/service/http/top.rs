@@ -1,4 +1,4 @@
-//! `GET /top`: who makes the load, over all nodes.
+//! `GET /top`: the busiest users, client addresses and keys, and the latest slow requests, across all nodes.
 
 use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
@@ -15,16 +15,18 @@ use crate::{
     wire::{self, SlowTries},
 };
 
-/// Names in a list for each of its two orders, and slow requests.
+/// How many users, addresses or keys are shown for each of the two rankings: by request rate and by byte rate.
 const NAMES_SHOWN: usize = 10;
+/// Maximum number of slow requests shown.
 const SLOW_SHOWN: usize = 20;
-/// A rate is taken over at least this time.
+/// Minimum time window for computing a rate.
 const WINDOW_MIN: Duration = Duration::from_secs(1);
 
 pub(super) async fn show<E: Env>(front: Admin<E>) -> Response {
     json(StatusCode::OK, &collect(&front).await)
 }
 
+/// Fetches the usage statistics of all nodes and merges them into one report.
 pub(super) async fn collect<E: Env>(front: &Admin<E>) -> Top {
     let tops = front.checker().tops().await;
     let names: BTreeMap<_, _> = tops.iter().map(|(info, _)| (info.id, info.name.clone())).collect();
@@ -49,6 +51,8 @@ pub(super) async fn collect<E: Env>(front: &Admin<E>) -> Top {
     all
 }
 
+/// Returns the entries that are among the top [`NAMES_SHOWN`] by request rate or by byte rate, sorted by request rate.
+/// Each value of `rates` is requests and bytes per second.
 fn busiest(rates: BTreeMap<Bytes, (f64, f64)>) -> Vec<Busy> {
     let mut all = Vec::from_iter(rates);
     all.sort_by(|(_, a), (_, b)| b.1.total_cmp(&a.1));
@@ -75,6 +79,7 @@ fn slow_request(node: &str, slow: wire::SlowRequest, names: &BTreeMap<StoreId, S
     SlowRequest { node: node.into(), began_ms, took_ms, kind, outcome, user, address, key: text(&key), spent }
 }
 
+/// Describes in words where a slow request spent its time.
 fn spent(tries: SlowTries, names: &BTreeMap<StoreId, String>) -> String {
     let SlowTries { queued, earlier: (count, before), why, last: (store, waited) } = tries;
     let store = names.get(&store).map_or("a store", String::as_str);

@@ -1,4 +1,4 @@
-//! `POST /txn`: a transaction on any keys.
+//! `POST /txn`: runs a transaction, whose keys may be in any shards.
 
 use axum::{body::Body, http::request::Parts, response::Response};
 use smallvec::SmallVec;
@@ -18,9 +18,11 @@ use crate::{
     wire::{Edit, Found, Program, Ran, Step, StepResult, WriteId},
 };
 
-/// Bytes that count for a condition or a step beside its JSON: its place in the program, the locks and the result.
+/// Bytes charged per condition or step in addition to its JSON. Covers its entry in the program, its lock and its
+/// result.
 const ENTRY_BYTES: usize = 512;
 
+/// The explanation sent when a retried transaction has already been applied, but its results are no longer stored.
 const NOT_KEPT: &str = "an earlier attempt has done these steps, and its results are not kept: they had more than 16 KB, \
                         newer ones have displaced them, or the cluster is being upgraded";
 
@@ -29,11 +31,12 @@ pub(super) async fn txn<E: Env>(front: &Front<E>, head: &Parts, body: Body) -> R
     let session = ClientSession::of(&head.headers)?;
     let mut body = read_body(front, body).await?;
     let spare = front.limits.bodies_bytes_max() - body.len();
-    // The memory of the body counts for the keys and values from here on.
+    // Free the body's bytes but keep its reservation, which from here on covers the parsed keys and values.
     let program = program(&std::mem::take(&mut body.bytes), &front.limits)?;
     let Program { conditions, then, otherwise } = &program;
     let entries = conditions.len() + then.len() + otherwise.len();
-    // A request passes if nothing else is counted.
+    // Cap the charge at what is left of the pool's size, so that any request succeeds when the pool is otherwise
+    // unused.
     let counted = spare.min(entries * ENTRY_BYTES);
     let _entries = front.budget.requests.take(counted).map_err(|full| ApiError::of("", full))?;
     let _in_flight = front.admit("txn").map_err(|full| ApiError::of("", full))?;
@@ -45,16 +48,16 @@ pub(super) async fn txn<E: Env>(front: &Front<E>, head: &Parts, body: Body) -> R
     let ran = front.transact(program, id).await?;
     let kinds = if ran.is_then { then } else { otherwise };
     answer(front, ran, &kinds).map_err(|full| match kinds.has_write {
-        // The status 503 would say that it did not happen.
+        // The writes are already applied, so report an unknown outcome. A 503 would claim that nothing happened.
         true => Error::from(full).after_part("the transaction is done, but its answer is lost").into(),
         false => ApiError::of("", full),
     })
 }
 
-/// All that the answer needs to know of the steps of a branch.
+/// The properties of a transaction branch that are needed to encode the response, after the program has been consumed.
 struct Kinds {
     has_write: bool,
-    /// For each step, whether its result has a number.
+    /// For each step, whether its result includes a number: the sum of an add, or the length after an append.
     numbered: SmallVec<bool, 16>,
 }
 
@@ -68,7 +71,7 @@ impl Kinds {
     }
 }
 
-/// Writes an [`crate::api::txn::Transacted`].
+/// Encodes a transaction's results as a response in the format of [`crate::api::txn::Transacted`].
 fn answer<E: Env>(front: &Front<E>, Ran { is_then, results }: Ran, kinds: &Kinds) -> Result<Response, Full> {
     let mut json = Escaped::new(front);
     json.raw(if is_then { r#"{"branch":"then","results":"# } else { r#"{"branch":"else","results":"# });

@@ -1,4 +1,4 @@
-//! `GET /upgrade` shows the versions of all nodes, and `POST /upgrade` finishes an upgrade that is held open.
+//! `GET /upgrade` shows the versions of all nodes. `POST /upgrade` finalizes an upgrade that is on hold.
 
 use axum::{body::Body, http::StatusCode, response::Response};
 
@@ -25,7 +25,8 @@ pub(super) async fn finish<E: Env>(front: Admin<E>, body: Body) -> Response {
         let UpgradeCommand::Finish {} = read(&front, body).await?;
         let status = front.cluster_status().await;
         let mut upgrade = versions(&front, &status)?;
-        // The end of the holds would make the upgrade final at the restart of that node, without anyone asking.
+        // Check before releasing the holds. If a node still ran an older build, upgrading it later would finalize the
+        // upgrade without anyone confirming it.
         demand_newest_builds(&status.stores, upgrade.newest_version)?;
         if upgrade.cluster_version < upgrade.newest_version {
             front.finish_upgrade();
@@ -40,8 +41,10 @@ fn answer(upgrade: Result<Upgrade, ApiError>) -> Response {
     upgrade.map_or_else(|error| plain_error(&error), |upgrade| json(StatusCode::OK, &upgrade))
 }
 
-/// Refuses to finish an upgrade while a store in use has a build below `newest`. A new leader of Prophet has only the
-/// stored row of a node until its next heartbeat, and that row may be from before the node's upgrade.
+/// Fails if any active store runs a build older than `newest`.
+///
+/// The error is retryable if Prophet's leader has had no heartbeat from that store yet, and the store is not down. A
+/// new leader then has only the store's persisted record, which may predate the node's upgrade.
 fn demand_newest_builds(stores: &[StoreInfo], newest: u16) -> Result<(), ApiError> {
     let older = stores.iter().filter(|store| !store.state.is_gone() && store.true_build().0 < newest);
     let (certain, unheard): (Vec<_>, Vec<_>) =
@@ -58,6 +61,7 @@ fn demand_newest_builds(stores: &[StoreInfo], newest: u16) -> Result<(), ApiErro
     Ok(())
 }
 
+/// Summarizes the cluster version and each node's build. Fails if Prophet is unreachable.
 fn versions<E: Env>(front: &Viewer<E>, status: &ClusterStatus) -> Result<Upgrade, ApiError> {
     let Some(version) = front.cluster_version().filter(|_| status.fresh) else {
         return Err(Error::new(Cause::NoProphet, "Prophet does not answer; see `matrixkv ctl status`").into());

@@ -1,4 +1,4 @@
-//! `/users`: the users of the cluster, for administrators.
+//! `/users`: admin routes that list and change the cluster's users.
 
 use std::time::Duration;
 
@@ -44,7 +44,8 @@ pub(super) async fn show<E: Env>(front: Admin<E>) -> Result<Response, ApiError> 
     Ok(json(StatusCode::OK, &Users { users, error: String::new() }))
 }
 
-/// 200 says that the change is decided. The answer names the nodes that know it.
+/// Handles `POST /users`. A 200 means that the change is committed, and the response lists the nodes that have received
+/// it.
 pub(super) async fn change<E: Env>(front: Admin<E>, body: Body) -> Result<Response, ApiError> {
     let change: Change = read_json(&front, body, "the body is not a command").await?;
     let command = <&str>::from(&change);
@@ -56,10 +57,11 @@ pub(super) async fn change<E: Env>(front: Admin<E>, body: Body) -> Result<Respon
     Ok(json(StatusCode::OK, &UserChanged { error: String::new(), nodes }))
 }
 
-/// A change of the user with this name.
+/// A validated change to a user. Each variant starts with the user's name.
 enum Asked {
-    /// What it is to be; `None` if it is to be removed.
+    /// Creates or replaces the user, or removes it if `None`.
     Whole(String, Option<User>),
+    /// Modifies the token or the permissions of an existing user.
     Part(String, UserEdit),
 }
 
@@ -88,6 +90,7 @@ fn asked(change: Change, now: Duration) -> Result<Asked, String> {
     })
 }
 
+/// Converts the rights of a grant or revoke command. Fails if they are empty.
 fn some_rights(users::Rights { role, read, write, backup }: users::Rights) -> Result<Rights, &'static str> {
     let rights = Rights { role: role.map(stored), grants: grants(read, write), may_back_up: backup };
     if rights.role.is_none() && rights.grants.is_empty() && !backup {
@@ -109,9 +112,10 @@ fn grants(read: Vec<String>, write: Vec<String>) -> Vec<Grant> {
     read.into_iter().map(grant(false)).chain(write.into_iter().map(grant(true))).collect()
 }
 
+/// Parses a SHA-256 hash from 64 hexadecimal digits.
 fn hash(digits: &str) -> Option<[u8; 32]> {
     let (pairs, rest) = digits.as_bytes().as_chunks::<2>();
-    // `from_str_radix` would take a plus sign for a digit.
+    // Parse digit by digit, because `from_str_radix` would accept a leading plus sign.
     let digit = |digit: u8| char::from(digit).to_digit(16);
     let byte = |[high, low]: &[u8; 2]| Some((digit(*high)? * 16 + digit(*low)?) as u8);
     let bytes: Vec<u8> = pairs.iter().map(byte).collect::<Option<_>>()?;

@@ -1,4 +1,4 @@
-//! `POST /verify` lets all stores read their data, and `GET /verify` shows how far they are.
+//! `POST /verify` makes all stores scrub their data for corruption, and `GET /verify` shows their progress.
 
 use axum::{body::Body, http::StatusCode, response::Response};
 
@@ -30,6 +30,7 @@ fn demand_registered<E: Env>(front: &Front<E>) -> Result<(), ApiError> {
     Ok(())
 }
 
+/// Builds the progress response. Once no store is still reading, it also compares the replicas of each shard.
 async fn answer<E: Env>(front: &Viewer<E>, reports: Vec<(StoreInfo, Option<DiskReport>)>) -> Response {
     let mut stores: Vec<_> = reports.into_iter().map(of_store).collect();
     stores.sort_by_key(|store| store.store_id);

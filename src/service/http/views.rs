@@ -1,4 +1,4 @@
-//! Turns the state of the cluster, as the router knows it, into the answers for administrators.
+//! Converts the router's view of the cluster into the JSON types of the status and admin routes.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +21,7 @@ use crate::{
 };
 
 impl<'a> Ready<'a> {
-    /// The answer has the checks if it is `verbose`.
+    /// Builds the status code and body for `GET /ready`. The body lists the individual checks only if `verbose` is set.
     pub(super) fn new(checks: &'a [router::Check], state: &State, verbose: bool) -> (StatusCode, Ready<'a>) {
         let views = verbose.then(|| checks.iter().map(check).collect());
         let missing = checks.iter().filter(|check| check.is_needed).find_map(|check| check.trouble.as_deref());
@@ -45,6 +45,7 @@ fn check(router::Check { name, is_needed, trouble }: &router::Check) -> Check<'_
 }
 
 impl Version<'_> {
+    /// Returns the versions of this build, together with `cluster_version`.
     pub(super) fn here(cluster_version: u16) -> Version<'static> {
         Version {
             version: env!("CARGO_PKG_VERSION"),
@@ -61,7 +62,7 @@ impl Shards {
         Shards { store_id: store.0, shards: (!shards.is_empty()).then_some(shards) }
     }
 
-    /// All shards of the cluster. Those that cannot serve by the `diagnosis` have no leader.
+    /// Lists all shards of the cluster. A shard that `diagnosis` reports as unavailable is shown without a leader.
     pub(super) fn of_cluster(mut cluster: ClusterStatus, diagnosis: &Diagnosis) -> Shards {
         cluster.routes.iter_mut().for_each(|route| diagnosis.correct_leader(route));
         let mut shown = Shards::new(cluster.store, cluster.routes, &cluster.quarantined);
@@ -95,7 +96,7 @@ fn shard(ShardRoute { shard, leader, term }: &ShardRoute, quarantined: &BTreeSet
 }
 
 impl Status {
-    /// It is an error if the cluster has no node `to_stop`.
+    /// Builds the body of `GET /status`. Fails with 404 if `to_stop` is not a node of the cluster.
     pub(super) fn new(diagnosis: &Diagnosis, to_stop: Option<String>) -> Result<Status, ApiError> {
         let can_stop = to_stop.map(|node| match diagnosis.obstacles(&node) {
             Some(obstacles) => Ok(CanStop { node, yes: obstacles.is_empty(), obstacles }),

@@ -1,4 +1,5 @@
-//! A write of one key with its conditions, its TTL and its id, whichever route carries it.
+//! Executes a single-key write with its conditions, TTL and retry id. Shared by `/kv/KEY`, `/set`, `/delete` and
+//! `/import`.
 
 use axum::{
     http::{HeaderMap, HeaderValue, StatusCode, header},
@@ -21,14 +22,15 @@ use crate::{
     wire::{self, Edit, Judged, Ttl, When, WriteDetail},
 };
 
-/// Tries of a write with a list of tags. Two are enough unless the list names versions that the key has yet to reach.
+/// Maximum attempts for a write whose condition lists several ETags. Two suffice, unless the list contains versions
+/// that the key has not reached yet.
 const TRIES_MAX: u8 = 8;
 
-/// All that the head of a request asks of a write.
+/// The options of a single-key write, parsed from the request's headers and query.
 pub(super) struct Write {
     conditions: Conditions,
     ttl: Ttl,
-    /// The `Idempotency-Key`.
+    /// The `Idempotency-Key` header. `None` if the write has a session, which takes precedence.
     name: Option<HeaderValue>,
     session: Option<ClientSession>,
 }
@@ -38,7 +40,7 @@ impl Write {
         let name = idempotency_key(headers)?;
         let conditions = Conditions::of_write(headers)?;
         let session = ClientSession::of(headers)?;
-        // A session remembers one result, and a list of tags may take several writes.
+        // A session stores one result per write, but a condition with several ETags may need several attempts.
         if session.is_some() && !conditions.need_one_try() {
             let why = "client-session: if-match with one ETag or *, and if-none-match: * are valid in a session";
             return Err(ApiError::bad("", why));
@@ -46,12 +48,12 @@ impl Write {
         Ok(Write { conditions, ttl, name: name.filter(|_| session.is_none()), session })
     }
 
-    /// Whether the head asks for nothing.
+    /// Returns whether the write has no conditions, TTL, idempotency key or session.
     pub fn is_plain(&self) -> bool {
         self.conditions.are_none() && self.ttl == Ttl::Forever && self.name.is_none() && self.session.is_none()
     }
 
-    /// Changes `key`, which the answer calls `name`.
+    /// Applies `edit` to `key` and builds the response. `name` is the key as the response shows it.
     pub async fn run<E: Env>(
         &self,
         front: &Front<E>,
@@ -98,18 +100,21 @@ impl Write {
         ))
     }
 
-    /// The key remembers the result of each try with an id, so a copy of the request makes the same tries.
+    /// Builds the write for one attempt. Each attempt gets its own id, under which the shard stores its result, so a
+    /// retried request replays the same sequence of attempts.
     fn of_try(&self, key: &Bytes, edit: &Edit, when: When, tries: u8) -> wire::Write {
         let plain = wire::Write::plain(key.clone(), edit.clone());
         let write = wire::Write { when, ttl: self.ttl, detail: WriteDetail::Version, ..plain };
         match &self.name {
-            // No header has a zero byte, so the name of a later try is not that of another request.
+            // Append one zero byte per attempt. Header values cannot contain zero bytes, so the result cannot collide
+            // with another request's idempotency key.
             Some(name) => write.with_idempotency_key(&[name.as_bytes(), &vec![0; tries.into()]].concat()),
             None => write,
         }
     }
 }
 
+/// Builds the 412 response to a write whose condition did not hold.
 fn refusal(name: &str, version: Option<u64>) -> Response {
     let why = format!("nothing was changed, since {}", unmet(version));
     plain_error(&ApiError::new(StatusCode::PRECONDITION_FAILED, name, why))

@@ -1,5 +1,5 @@
-//! Reads the parts of a batch. A line that is no part refuses the whole batch. A part with a wrong field, or beyond a
-//! limit, fails alone.
+//! Parses the body of `POST /batch`, which has one part per line. A malformed line fails the whole batch. A part with
+//! an invalid field value, or over a size limit, fails on its own.
 
 use std::{borrow::Cow, time::Duration};
 
@@ -19,21 +19,21 @@ use crate::{
     wire::{Edit, Op, Read, ReadDetail, Ttl, When, Write, WriteDetail},
 };
 
-/// Characters of the reason why a line is no part. It may quote the line.
+/// Maximum length of the error message for a malformed line, in characters. The message may quote the line.
 const CAUSE_CHARS_MAX: usize = 400;
 
-/// All that a part is read with, beside its line.
+/// Parses a batch body into operations.
 pub struct Reader<'a> {
     pub body: &'a Bytes,
     pub limits: &'a Limits,
     pub caller: &'a Caller,
     pub unix_time: Duration,
-    /// The detail of each read.
+    /// The metadata that each read in the batch returns along with the value.
     pub detail: ReadDetail,
 }
 
 impl Reader<'_> {
-    /// The operation of each part, or its mistake.
+    /// Returns the operation or the validation error of each part. The outer error rejects the whole batch.
     pub fn parts(&self) -> Result<Vec<Result<Op, ApiError>>, ApiError> {
         let text = str::from_utf8(self.body.strip_prefix(BYTE_ORDER_MARK).unwrap_or(self.body));
         let text = text.map_err(|_| bad("the body is not UTF-8; key-base64 and value-base64 take other bytes"))?;
@@ -56,7 +56,7 @@ impl Reader<'_> {
         let Part { client_session, idempotency_key, .. } = part;
         let key = self.bytes("key", key, key_base64)?.ok_or_else(|| bad("the field key is missing"))?;
         check_key_bytes("", key.len(), self.limits)?;
-        // The list of slow requests keeps keys, and a slice would keep the whole body with it.
+        // Copy the key. The slow request log retains keys, and a slice would keep the whole body alive.
         let key = Bytes::copy_from_slice(&key);
         let edit = match (op, self.bytes("value", value, value_base64)?) {
             (PartKind::Set, Some(value)) => Edit::Put(value),
@@ -78,7 +78,7 @@ impl Reader<'_> {
         if idempotency_key.as_ref().is_some_and(|Text(name)| !(1..=ID_BYTES_MAX).contains(&name.len())) {
             return Err(bad(format!("idempotency-key: 1 to {ID_BYTES_MAX} bytes are valid")));
         }
-        // The ids are those of `/kv/KEY`, so a retry may take either way.
+        // Derive the write id as `/kv/KEY` does, so that a write can be retried through either route.
         Ok(Op::Write(match (client_session, idempotency_key) {
             (Some(Text(session)), _) => {
                 write.in_session(ClientSession::parse(&session)?.sequence(self.caller, self.unix_time)?)
@@ -88,7 +88,7 @@ impl Reader<'_> {
         }))
     }
 
-    /// The bytes of a field in one of its two forms. Text without escapes is not copied.
+    /// Returns the bytes of a field given as either text or base64. Text without escape sequences is not copied.
     fn bytes(&self, name: &str, text: Option<Text<'_>>, base64: Option<Text<'_>>) -> Result<Option<Bytes>, ApiError> {
         Ok(match (text, base64) {
             (Some(_), Some(_)) => return Err(bad(format!("{name} and {name}-base64 exclude each other"))),
@@ -104,12 +104,12 @@ impl Reader<'_> {
 
 fn part(line: &str) -> Result<Part<'_>, String> {
     const EXPECTED: &str = "each line of a batch is one JSON object";
-    // serde would also take the fields as a list, in their order.
+    // Require an object explicitly, because serde would also accept the fields as a positional array.
     if !line.trim_ascii_start().starts_with('{') {
         return Err(EXPECTED.into());
     }
     serde_json::from_str(line).map_err(|error| {
-        // serde sees only this line, and calls it the first.
+        // Drop serde's line number: it sees only this line, so it always reports line 1.
         let cause = super::json::cause(line.as_bytes(), &error).replace(" at line 1 column ", " at column ");
         let cause: String = cause.chars().take(CAUSE_CHARS_MAX).collect();
         if error.is_data() { cause } else { format!("{cause}; {EXPECTED}") }
@@ -124,7 +124,7 @@ fn condition(if_match: Option<Text<'_>>, if_none_match: Option<Text<'_>>) -> Res
         (None, Some(_)) => Err(bad("if-none-match: only * is valid in a batch")),
         (Some("*"), None) => Ok(When::Present),
         (Some(tag), None) => {
-            // A client may have the version from the `ETag` of `/kv/KEY`.
+            // Accept quotes around the version, since a client may have copied it from an `ETag` of `/kv/KEY`.
             let digits = tag.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(tag);
             let version = digits.parse().ok().filter(|version: &u64| version.to_string() == digits);
             version.map(When::Version).ok_or_else(|| bad("if-match: a version or * is valid"))

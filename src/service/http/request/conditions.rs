@@ -1,4 +1,4 @@
-//! `If-Match` and `If-None-Match`. The `ETag` of a value is its version in quotes.
+//! Conditional requests: the headers `If-Match` and `If-None-Match`. The `ETag` of a value is its version in quotes.
 
 use std::collections::BTreeSet;
 
@@ -6,18 +6,20 @@ use axum::http::{HeaderMap, HeaderName, StatusCode, header};
 
 use crate::{http::error::ApiError, wire::When};
 
-/// No key has this version, so a write with this condition only learns the version of its key.
+/// A condition that never holds, because no key has this version. A write with it only discovers the key's current
+/// version.
 const NEVER: When = When::Version(u64::MAX);
 
-/// The values that a header names.
+/// The parsed value of an `If-Match` or `If-None-Match` header.
 #[derive(Debug, PartialEq, Eq)]
 enum Tags {
+    /// `*`, which matches any existing value.
     Any,
-    /// Tags that match no value are left out.
+    /// The listed versions. ETags that cannot match any version are omitted.
     Versions(BTreeSet<u64>),
 }
 
-/// The conditions of a request.
+/// The `If-Match` and `If-None-Match` conditions of a request.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Conditions {
     wanted: Option<Tags>,
@@ -25,12 +27,14 @@ pub struct Conditions {
 }
 
 impl Conditions {
-    /// A malformed `If-None-Match` names no value: the full answer is right for every reader.
+    /// Parses the conditions of a read. A malformed `If-None-Match` is ignored, because the full response is always
+    /// correct.
     pub fn of_read(headers: &HeaderMap) -> Result<Conditions, ApiError> {
         let wanted = Tags::of(headers, &header::IF_MATCH)?;
         Ok(Conditions { wanted, unwanted: Tags::of(headers, &header::IF_NONE_MATCH).unwrap_or_default() })
     }
 
+    /// Parses the conditions of a write, and rejects any that are malformed, contradictory or based on dates.
     pub fn of_write(headers: &HeaderMap) -> Result<Conditions, ApiError> {
         match (Tags::of(headers, &header::IF_MATCH)?, Tags::of(headers, &header::IF_NONE_MATCH)?) {
             (Some(_), Some(Tags::Any)) => Err(ApiError::bad("", "if-match and if-none-match exclude each other")),
@@ -41,7 +45,7 @@ impl Conditions {
         }
     }
 
-    /// Whether [`Self::first_try`] decides, whichever version the key has.
+    /// Returns whether the attempt from [`Self::first_try`] always decides the write, whatever the key's version.
     pub fn need_one_try(&self) -> bool {
         match (&self.wanted, &self.unwanted) {
             (None, None | Some(Tags::Any)) | (Some(Tags::Any), None) => true,
@@ -54,7 +58,8 @@ impl Conditions {
         self.wanted.is_none() && self.unwanted.is_none()
     }
 
-    /// The status that replaces the answer to a read of a key with this version; `None` for a missing key.
+    /// Evaluates the conditions against a key's `version`, which is `None` for a missing key. Returns the 304 or 412
+    /// status to send instead of the value, or `None` if the conditions hold.
     pub fn instead(&self, version: Option<u64>) -> Option<StatusCode> {
         self.status(|tags| match tags {
             Tags::Any => version.is_some(),
@@ -62,7 +67,8 @@ impl Conditions {
         })
     }
 
-    /// The status that replaces an answer that has no `ETag`.
+    /// Evaluates the conditions for a route that has no `ETag`. Returns the 304 or 412 status to send instead of its
+    /// response, if any.
     pub fn instead_of_untagged(&self) -> Option<StatusCode> {
         self.status(|tags| *tags == Tags::Any)
     }
@@ -74,7 +80,8 @@ impl Conditions {
         self.unwanted.as_ref().is_some_and(matches).then_some(StatusCode::NOT_MODIFIED)
     }
 
-    /// The condition of a write's first try. It implies these conditions, but a shard takes only one version.
+    /// Returns the shard-level condition for a write's first attempt. A shard can compare only one version, so this may
+    /// be stricter than the request's conditions, but it always implies them.
     pub fn first_try(&self) -> When {
         match (&self.wanted, &self.unwanted) {
             (None, None) => When::Always,
@@ -88,9 +95,11 @@ impl Conditions {
         }
     }
 
-    /// The condition of the next try, after one has failed at a key with `version`; `None` if the write fails.
+    /// Returns the shard-level condition for the next attempt, after one failed and found the key at `version`. Returns
+    /// `None` if the request's conditions do not hold at that version.
     pub fn next_try(&self, version: Option<u64>) -> Option<When> {
-        // Versions only grow, so other writers cannot bring the key back to an unwanted one.
+        // Versions only increase. Once the key is past all versions in `If-None-Match`, no other writer can bring it
+        // back to one.
         let is_past = matches!(&self.unwanted, Some(Tags::Versions(unwanted)) if unwanted.last().copied() < version);
         self.instead(version).is_none().then(|| match self.wanted {
             None if is_past => When::Always,
@@ -101,8 +110,8 @@ impl Conditions {
 }
 
 impl Tags {
-    /// Several lines of a header are one list. Proxies that compress make weak tags of ours, which `If-None-Match`
-    /// takes and `If-Match` does not.
+    /// Parses the header `name`, treating repeated headers as one list. Compressing proxies turn our ETags into weak
+    /// ones, which count for `If-None-Match` but not for `If-Match`.
     fn of(headers: &HeaderMap, name: &HeaderName) -> Result<Option<Tags>, ApiError> {
         if !headers.contains_key(name) {
             return Ok(None);
@@ -122,7 +131,8 @@ impl Tags {
     }
 }
 
-/// For each tag of a list, whether it is weak, and its text, which may have commas. `None` without a tag.
+/// Parses a list of ETags into pairs of "is weak" and the unquoted text, which may contain commas. Returns `None` if
+/// the list is empty or malformed.
 fn list(mut rest: &[u8]) -> Option<Vec<(bool, &[u8])>> {
     let mut tags = Vec::new();
     while let Some(start) = rest.iter().position(|byte| !b", \t".contains(byte)) {
@@ -136,7 +146,7 @@ fn list(mut rest: &[u8]) -> Option<Vec<(bool, &[u8])>> {
     (!tags.is_empty()).then_some(tags)
 }
 
-/// Tags are compared as text, so `"017"` is not the version 17.
+/// Parses the text of an ETag as a version. ETags are compared as strings, so `"017"` does not match version 17.
 fn version(tag: &[u8]) -> Option<u64> {
     str::from_utf8(tag).ok()?.parse().ok().filter(|version: &u64| version.to_string().as_bytes() == tag)
 }
@@ -181,7 +191,7 @@ mod tests {
         assert!(Conditions::of_write(&headers(&["*"], &["*"])).is_err());
     }
 
-    /// Other clients write between the tries, so each try may meet a later state of the key.
+    /// Other clients may write between attempts, so each attempt may find the key in a later state.
     #[test]
     fn a_write_is_done_only_where_its_conditions_hold_and_fails_only_where_they_do_not() {
         let forms: [&[&str]; 6] = [&[], &["*"], &["\"2\""], &["\"1\", \"3\""], &["\"2\", \"3\""], &["W/\"1\""]];

@@ -1,4 +1,4 @@
-//! Refuses a request whose head asks for something that its route cannot do, before its body is read.
+//! Rejects requests with headers or parameters that their route cannot honour, before the body is read.
 
 use axum::http::{HeaderMap, HeaderName, Method, StatusCode, header, request::Parts};
 
@@ -12,23 +12,24 @@ use crate::{
     },
 };
 
-/// Values of `Content-Encoding` that leave a body as it is. Some clients name its character set there.
+/// Values of `Content-Encoding` that mean an unencoded body. Some clients put the character set into this header.
 const PLAIN_CODINGS: [&str; 6] = ["", "identity", "utf-8", "utf8", "binary", "none"];
 
-/// Headers that only a write of one key obeys.
+/// Conditional headers. Among writes, only those of a single key accept them.
 const CONDITIONS: [HeaderName; 3] = [header::IF_MATCH, header::IF_NONE_MATCH, header::IF_UNMODIFIED_SINCE];
 
-/// Whether a request with this method changes nothing.
+/// Returns whether `method` is read-only, that is, GET or HEAD.
 pub fn is_read(method: &Method) -> bool {
     matches!(*method, Method::GET | Method::HEAD)
 }
 
-/// The length of the body, if the request announces one.
+/// Returns the request's `Content-Length`, if it has a valid one.
 pub fn announced_bytes(headers: &HeaderMap) -> Option<usize> {
     headers.get(header::CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
 }
 
-/// Checks all that holds for every route, or for every one that writes no key.
+/// Runs the header checks that apply to all routes, and rejects the headers of key writes on routes that do not support
+/// them.
 pub fn check(head: &Parts, limits: &Limits) -> Result<(), ApiError> {
     let headers = &head.headers;
     if announced_bytes(headers).is_some_and(|bytes| bytes > limits.body_bytes_max) {
@@ -63,7 +64,7 @@ fn check_write(Parts { method, uri, headers, .. }: &Parts) -> Result<(), ApiErro
         let names = [IDEMPOTENCY_KEY, super::session::CLIENT_SESSION];
         refuse(headers, &names, "only PUT and DELETE /kv/KEY, /set, /delete, /import and /txn take it")?;
     }
-    // A range in a body would be ignored.
+    // Reject a body: a client might send a range in it, but a consistent snapshot always covers all keys.
     if path == "/cuts" && announced_bytes(headers).is_some_and(|bytes| bytes > "null".len()) {
         return Err(ApiError::bad("", format!("{method} {path} takes no body; a cut has all keys")));
     }
@@ -74,12 +75,13 @@ fn check_write(Parts { method, uri, headers, .. }: &Parts) -> Result<(), ApiErro
     Ok(())
 }
 
+/// Fails with 400 and the message `why` if any of the headers `names` is present.
 fn refuse(headers: &HeaderMap, names: &[HeaderName], why: &str) -> Result<(), ApiError> {
     let found = names.iter().find(|name| headers.contains_key(*name));
     found.map_or(Ok(()), |name| Err(ApiError::bad("", format!("{name}: {why}"))))
 }
 
-/// Whether each member of the list in this header is one of `valid`.
+/// Returns whether every element of the comma-separated header `name` is in `valid`, ignoring case.
 fn has_only(headers: &HeaderMap, name: &HeaderName, valid: &[&str]) -> bool {
     let mut members = headers.get_all(name).iter().flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
     members.all(|member| valid.iter().any(|valid| member.trim_ascii().eq_ignore_ascii_case(valid.as_bytes())))

@@ -1,5 +1,5 @@
-//! Bodies with a JSON object of strings. A tree of the whole body would take sixteen times its bytes, so only the
-//! known fields are kept.
+//! Parses request bodies that are a flat JSON object of strings. Only the known fields are kept, because a full JSON
+//! tree could take sixteen times the size of the body.
 
 use std::fmt;
 
@@ -8,14 +8,14 @@ use serde_json::{Map, Value};
 
 use crate::text::lookalike;
 
-/// Characters of an unknown name that an error shows.
+/// Maximum number of characters of an unknown field name that an error message quotes.
 const NAME_CHARS_MAX: usize = 100;
 
-/// Editors on Windows write it at the start of a file.
+/// The UTF-8 byte order mark, which Windows editors put at the start of a file. It is stripped from request bodies.
 pub const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
-/// The body as an object with the fields `known` and no others, so that a misspelt one is not ignored. The error says
-/// what is wrong with it.
+/// Parses `body` as a JSON object. Any field not in `known` is an error, so that a misspelled field is not silently
+/// ignored.
 pub fn fields(body: &[u8], known: &[&str]) -> Result<Map<String, Value>, String> {
     let text = str::from_utf8(body.strip_prefix(BYTE_ORDER_MARK).unwrap_or(body));
     let text = text.map_err(|_| "the body is not UTF-8")?;
@@ -34,7 +34,8 @@ pub fn fields(body: &[u8], known: &[&str]) -> Result<Map<String, Value>, String>
     }
 }
 
-/// The place of an option that clients write into the body of a write.
+/// Returns a hint for an error message if `field` looks like a TTL or a condition, which belong in the URL or a header
+/// instead of the body. Returns an empty string otherwise.
 fn proper_place(field: &str) -> &'static str {
     match field.to_ascii_lowercase().replace(['_', '-'], "").as_str() {
         name if name.starts_with("ttl") || name.starts_with("expir") || matches!(name, "ex" | "px" | "lease") => {
@@ -47,8 +48,8 @@ fn proper_place(field: &str) -> &'static str {
     }
 }
 
-/// The cause of an `error` in the JSON `body`. serde names only the position of a value with the wrong type, and
-/// nothing special about a character that looks right.
+/// Describes a parse `error` in the JSON `body` more helpfully than serde does. Adds the field name for a value of the
+/// wrong type, and points out lookalike characters such as typographic quotes.
 pub fn cause(body: &[u8], error: &serde_json::Error) -> String {
     let message = error.to_string();
     let line = body.split(|byte| *byte == b'\n').nth(error.line().saturating_sub(1)).unwrap_or_default();
@@ -67,7 +68,7 @@ pub fn cause(body: &[u8], error: &serde_json::Error) -> String {
     format!("{field}: {message}{example}")
 }
 
-/// The name of the field whose value begins at the end of `before`, or just before it.
+/// Returns the name of the last JSON field in `before`, the text that precedes a parse error.
 fn last_field(before: &[u8]) -> Option<&str> {
     let near = &before[before.len().saturating_sub(2 * NAME_CHARS_MAX)..];
     let colon = near.iter().rposition(|byte| *byte == b':')?;
@@ -75,7 +76,8 @@ fn last_field(before: &[u8]) -> Option<&str> {
     str::from_utf8(name).ok().filter(|name| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-'))
 }
 
-/// Reads a string, or an object with these fields and the name of the first other one. All else becomes null.
+/// A JSON visitor that keeps only a string, or an object with the listed fields and the name of the first unknown one.
+/// All other values become null.
 struct Shallow<'a>(&'a [&'a str]);
 
 impl<'de> DeserializeSeed<'de> for Shallow<'_> {

@@ -1,4 +1,4 @@
-//! The keys that a request names: one key, a prefix, or a range, each as text or in base64.
+//! Parses the keys that a request selects: a single key, a prefix or a range, each given as text or base64.
 
 use axum::http::{HeaderMap, Uri};
 use base64::{Engine as _, prelude::BASE64_STANDARD};
@@ -17,10 +17,10 @@ use crate::{
     watch::{Abridged, Start},
 };
 
-/// The header with which a browser resumes server-sent events.
+/// The request header that a browser sends to resume a stream of server-sent events.
 pub const LAST_EVENT_ID: &str = "last-event-id";
 
-/// The parameters of `GET /watch`.
+/// Parses the query parameters of `GET /watch`.
 pub fn watch_of(uri: &Uri) -> Result<Watch, ApiError> {
     let mut watch = Watch::default();
     for (name, value) in parameters(uri)? {
@@ -48,7 +48,8 @@ pub fn watch_of(uri: &Uri) -> Result<Watch, ApiError> {
     Ok(watch)
 }
 
-/// The beginning of a watch. A browser repeats its first URL, so the token in its header wins.
+/// Determines which keys a watch covers and where it starts. The token in `Last-Event-ID` overrides the one in the URL,
+/// because a reconnecting browser repeats its original URL.
 pub fn start(watch: Watch, headers: &HeaderMap, limits: &Limits) -> Result<Start, ApiError> {
     let key = field_bytes("key", watch.key, watch.key_base64, limits)?;
     let prefix = field_bytes("prefix", watch.prefix, watch.prefix_base64, limits)?;
@@ -75,7 +76,7 @@ pub fn start(watch: Watch, headers: &HeaderMap, limits: &Limits) -> Result<Start
     if watch.list.is_some_and(|lists| lists != token.lists) {
         return Err(bad(format!("the token is of a watch with list={}; it needs no list beside it", token.lists)));
     }
-    // The key after the longest one has one byte more.
+    // Allow one extra byte, for a range that ends at the successor of a maximum-length key.
     if token.start.len().max(token.end.len()) > limits.key_bytes_max + 1 {
         return Err(bad(format!("the token has a key of more than {} bytes", limits.key_bytes_max)));
     }
@@ -91,9 +92,10 @@ fn last_event_id(headers: &HeaderMap) -> Result<Option<&str>, ApiError> {
     id.map_err(|_| bad(format!("{LAST_EVENT_ID}: the id of an event is valid")))
 }
 
-/// The range of `POST /delete-range`. A field that a script has left empty must not widen the range.
+/// Returns the range that a `POST /delete-range` request deletes. Rejects empty fields, so that an unset variable in a
+/// script cannot widen the range.
 pub fn to_delete(asked: DeleteRange, limits: &Limits) -> Result<KeyRange, ApiError> {
-    // The empty base64 forms are the explicit way to ask for an open end, and the Rust client sends them.
+    // An empty base64 field is the explicit way to request an unbounded side, and the Rust client uses it.
     for (name, text, base64) in [("start", &asked.start, &asked.start_base64), ("end", &asked.end, &asked.end_base64)] {
         if text.as_deref() == Some("") && base64.is_none() {
             return Err(bad(format!(r#"{name} is empty; to delete without that bound, send "{name}-base64": """#)));
@@ -114,7 +116,7 @@ pub fn to_delete(asked: DeleteRange, limits: &Limits) -> Result<KeyRange, ApiErr
     Ok(range)
 }
 
-/// The key of `POST /merge`.
+/// Returns the shard boundary key from the body of `POST /merge` or `POST /presplit`.
 pub fn boundary(Border { key, key_base64 }: Border, limits: &Limits) -> Result<Vec<u8>, ApiError> {
     let key = field_bytes("key", key, key_base64, limits)?.ok_or_else(|| bad("the field key is missing"))?;
     check_key_bytes("", key.len(), limits)?;
@@ -128,7 +130,8 @@ fn between(start: Vec<u8>, end: Vec<u8>) -> Result<KeyRange, ApiError> {
     Ok(KeyRange { start, end })
 }
 
-/// The bytes of a field in either form. A client may send both, as it has got them in an event.
+/// Returns the bytes of a key field given as text, as base64, or as both. Both are allowed if they agree, because a
+/// client may copy them from an event.
 pub fn field_bytes(
     name: &str,
     text: Option<String>,
@@ -141,7 +144,7 @@ pub fn field_bytes(
         return Err(bad(format!("{name} and {name}-base64 name different keys")));
     }
     let bytes = exact.or(text.map(String::into_bytes));
-    // The end of a range with the longest key has one byte more.
+    // Allow `end` one extra byte, so that a range can include a maximum-length key.
     let max = limits.key_bytes_max + usize::from(name == "end");
     match bytes.as_ref().map(Vec::len).filter(|length| *length > max) {
         Some(length) => Err(bad(format!("{name}: {length} bytes; at most {max} are valid"))),

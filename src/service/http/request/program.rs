@@ -1,4 +1,4 @@
-//! Makes a [`Program`] of the body of `POST /txn`. Each field is used or refused.
+//! Parses the body of `POST /txn` into a [`Program`]. Every field is either used or rejected, never ignored.
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
@@ -14,10 +14,10 @@ use crate::{
     wire::{Edit, Program, Step, Test, Ttl, When},
 };
 
-/// Characters of an error at most. It may quote the body.
+/// Maximum length of an error message, in characters. The message may quote the body.
 const ERROR_CHARS_MAX: usize = 400;
 
-/// The program in `body`. An error names the entry, or the line and the column.
+/// Parses and validates the transaction in `body`. An error identifies the invalid entry, or the line and column.
 pub fn program(body: &[u8], limits: &Limits) -> Result<Program, ApiError> {
     let read = || {
         let body = body.strip_prefix(BYTE_ORDER_MARK).unwrap_or(body);
@@ -36,9 +36,10 @@ fn bad(why: impl Into<String>) -> ApiError {
     ApiError::bad("", why)
 }
 
+/// Converts each entry of the list named `list` with `read`, and prefixes an error with the entry's position.
 fn each<T, U>(list: &str, entries: Vec<T>, read: impl Fn(T) -> Result<U, ApiError>) -> Result<Vec<U>, ApiError> {
     let placed = |place, error: ApiError| ApiError { error: format!("{list}[{place}]: {}", error.error), ..error };
-    // `collect` would keep the memory of the entries, which are many times larger.
+    // Do not use `collect`, which would reuse the allocation of `entries`. That is many times larger than needed.
     let mut all = Vec::with_capacity(entries.len());
     for (place, entry) in entries.into_iter().enumerate() {
         all.push(read(entry).map_err(|error| placed(place, error))?);
@@ -80,11 +81,11 @@ fn step(entry: txn::Step, limits: &Limits) -> Result<Step, ApiError> {
     }
 }
 
-/// The bytes of the field `name`, which may come as text or in base64.
+/// Returns the bytes of the field `name`, which may be given as text or base64.
 fn bytes(name: &str, text: Option<String>, base64: Option<String>) -> Result<Option<Bytes>, ApiError> {
     let Some(base64) = base64 else { return Ok(text.map(Bytes::from)) };
     let exact = BASE64_STANDARD.decode(base64).map_err(|error| bad(format!("{name}-base64: {error}")))?;
-    // Answers have both forms, and a client may send them back.
+    // Accept both forms if they agree, because responses contain both and a client may send them back.
     if text.is_some_and(|text| text != String::from_utf8_lossy(&exact)) {
         return Err(bad(format!("{name} and {name}-base64 differ")));
     }

@@ -1,11 +1,12 @@
-//! `Range` and `If-Range`, for reads of a part of a value.
+//! The headers `Range` and `If-Range`, with which a client reads part of a value.
 
 use std::ops::Range;
 
 use axum::http::{HeaderMap, header};
 
-/// The bytes of a value that a reader asks for; an empty range if the value has none of them. `None` stands for the
-/// whole value, which RFC 9110 allows as the answer to several ranges and to a malformed one.
+/// Returns the byte range that a request selects from a value with the given ETag and length. The range is empty if it
+/// lies outside the value. `None` means the whole value, which RFC 9110 allows as the response to multiple ranges or a
+/// malformed one.
 pub fn asked(headers: &HeaderMap, tag: &str, length: usize) -> Option<Range<usize>> {
     let mut lines = headers.get_all(header::RANGE).iter();
     let (unit, range) = lines.next()?.to_str().ok()?.split_once('=')?;

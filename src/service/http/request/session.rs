@@ -1,4 +1,5 @@
-//! The header `Client-Session: NAME NUMBER`, with which a write may be retried at any rate.
+//! The header `Client-Session: NAME NUMBER`, which makes writes safe to retry. Unlike `Idempotency-Key`, it puts no
+//! limit on the write rate.
 
 use std::time::Duration;
 
@@ -10,11 +11,12 @@ pub const CLIENT_SESSION: HeaderName = HeaderName::from_static("client-session")
 
 const NAME_BYTES_MAX: usize = 255;
 
-/// How far a number may lie above the Unix time in microseconds: 142 years. Other sessions must be able to pass the
-/// number of an expired one, so a fixed maximum would let one request end all writes in sessions for good.
+/// How far a sequence number may exceed the Unix time in microseconds (142 years). Other sessions must be able to go
+/// above the number of an expired session, so with a fixed maximum, one request could block all session writes
+/// permanently.
 const AHEAD_MAX: u64 = 1 << 52;
 
-/// The value of the header.
+/// A parsed `Client-Session` header: the session's name and the write's sequence number.
 pub struct ClientSession {
     name: String,
     number: u64,
@@ -29,7 +31,7 @@ impl ClientSession {
         ClientSession::parse(value.to_str().unwrap_or_default()).map(Some)
     }
 
-    /// The session in the value of the header.
+    /// Parses the value of a `Client-Session` header.
     pub fn parse(value: &str) -> Result<ClientSession, ApiError> {
         match value.split_once(' ').filter(|_| value.is_ascii()).map(|(name, number)| (name, number.parse())) {
             Some((name, Ok(number @ 1..))) if (1..=NAME_BYTES_MAX).contains(&name.len()) => {
@@ -42,7 +44,8 @@ impl ClientSession {
         }
     }
 
-    /// The place of this write among the sessions of `caller`.
+    /// Returns the [`Sequence`] that identifies this write among the sessions of `caller`. Fails if the number is too
+    /// far ahead of the clock.
     pub fn sequence(&self, caller: &Caller, unix_time: Duration) -> Result<Sequence, ApiError> {
         let max = unix_time.as_micros() as u64 + AHEAD_MAX;
         if self.number > max {

@@ -1,19 +1,23 @@
-//! The few unknown parameters that a node ignores: the cache buster `_`, and those that monitors add to `/status`.
+//! Strips the few unknown query parameters that are safe to ignore: the cache buster `_`, and whatever monitoring tools
+//! add to `/status`.
 //!
-//! They are taken out of the URL before the handler sees it, and the answer names them. Any other one stays, so the
-//! handler of a write refuses it: it may be another store's condition, as in `/set?cas=0`.
+//! These parameters are removed before the handler sees the URL, and a `Warning` header in the response lists them. All
+//! others are kept, so that a write handler rejects them: they may be conditions meant for another database, as in
+//! `/set?cas=0`.
 
 use axum::{extract::Request, http::HeaderValue};
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 
-/// Names in a warning, and the characters of each. nginx answers 502 if the headers of an answer exceed 4 KB.
+/// Maximum number of parameter names in a warning. nginx returns 502 if the response headers exceed 4 KB.
 const NAMES_MAX: usize = 16;
+/// Maximum length of each parameter name in a warning, in characters.
 const NAME_CHARS_MAX: usize = 64;
 
-/// Bytes that would end a name in the quoted text of a warning.
+/// Bytes that are percent-encoded in a warning, because they would end a name or the quoted text.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b'"').add(b'\\').add(b',');
 
-/// Takes the harmless unknown parameters out of `request`. Returns a `Warning` that names them, if there are any.
+/// Removes the harmless unknown parameters from `request`. Returns a `Warning` header value that lists them, if there
+/// were any.
 pub fn remove(request: &mut Request) -> Option<HeaderValue> {
     let query = request.uri().query()?;
     let path = request.uri().path();
@@ -43,11 +47,12 @@ fn is_harmless(path: &str, pair: &str) -> bool {
     if path == "/status" {
         return !resembles_can_stop(name);
     }
-    // Another value may be the rest of a key, or hide a parameter that was joined wrongly, as in `?_=1?ttl=3s`.
+    // Accept only a numeric cache buster. Any other value may be the tail of an unescaped key, or hide a wrongly joined
+    // parameter, as in `?_=1?ttl=3s`.
     name == "_" && !value.is_empty() && value.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.')
 }
 
-/// Whether `name` is `can-stop` in any spelling, perhaps with a typing error or a suffix.
+/// Returns whether `name` looks like `can-stop`, allowing for case, punctuation, typos and a suffix.
 fn resembles_can_stop(name: &str) -> bool {
     const WORD: &str = "canstop";
     let letters = percent_decode_str(name).filter(u8::is_ascii_alphanumeric).take(NAME_CHARS_MAX);
