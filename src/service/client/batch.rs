@@ -1,9 +1,11 @@
-//! Gathers the concurrent requests for keys of one node into batches, as TiKV's client does.
+//! Combines concurrent key requests to one node into batches, as TiKV's client does. Each request in a batch is called
+//! a part.
 //!
-//! No timer runs. The first request that finds the queue empty starts a task, and that task sends all that have come
-//! by the time it runs. Batches do not wait for each other, and each caller goes on when the line of its part arrives.
+//! Batching uses no timer. The first request that finds the queue empty spawns a task, which sends everything queued by
+//! the time it runs. Batches do not wait for each other, and each caller resumes as soon as its own response line
+//! arrives.
 //!
-//! Invariant: a part counts as not sent only while it is in the queue, or after its whole batch was refused
+//! Invariant: a part is reported as not sent only while it is still queued, or after its whole batch was rejected
 //! (workload `batches`).
 
 use std::{
@@ -28,26 +30,30 @@ use crate::{
     threshold::{Threshold, threshold},
 };
 
-/// Parts and bytes of a batch. A node works on a batch only when all of it has arrived.
+/// Maximum number of parts in a batch. Batches are kept small, because a node starts on one only after receiving all of
+/// it.
 const PARTS_MAX: Threshold<usize> = threshold!("client-batch-parts", 256);
+/// Body size, in bytes, at which no more parts are added to a batch.
 const BYTES_MAX: usize = 256 << 10;
-/// A longer write goes alone, since its head costs little beside its value.
+/// Maximum size of a batched request's key and value, in bytes. A larger write is sent on its own, since its HTTP
+/// headers are cheap compared with its value.
 const PART_BYTES_MAX: usize = 16 << 10;
 
-/// A request as a line of a batch.
+/// A key request, encoded as one JSON line of a batch.
 pub(super) struct Part {
     line: Vec<u8>,
     wants_hint: bool,
 }
 
 impl Part {
-    /// Whether `request` can be a part: it goes to `/kv/KEY`, and is short.
+    /// Returns whether `request` can be batched: it must be for `/kv/KEY`, and small enough.
     pub fn fits(request: &Request<'_>) -> bool {
         let is_short = |key: &[u8]| key.len() + request.body.len() <= PART_BYTES_MAX;
         request.path.starts_with(KEY_PATH) && request.key.is_some_and(is_short)
     }
 
-    /// The part for a request that [fits](Self::fits). Its parameter and its headers become fields of the same names.
+    /// Encodes a request that [can be batched](Self::fits). Its query parameter and headers become JSON fields of the
+    /// same names.
     pub fn new(request: &Request<'_>) -> Part {
         let mut line = Vec::with_capacity(request.body.len() + 256);
         line.extend_from_slice(match request.method {
@@ -74,45 +80,50 @@ impl Part {
     }
 }
 
-/// The end of a part.
+/// The outcome of one part of a batch.
 #[derive(Clone)]
 pub(super) enum Outcome {
     Answered(Answer, Option<RouteHint>),
     Failed(RequestError),
-    /// The node has refused the batch, perhaps since its build has none. The request has to go by itself.
+    /// The node or a proxy does not accept batches, and the part was not executed. The caller must send its request
+    /// separately.
     Alone,
 }
 
+/// A queued part, with the channel to the caller that waits for it.
 struct Queued {
     part: Part,
-    /// How long its caller waits at most.
+    /// How long the caller waits for this part's outcome.
     timeout: Duration,
     caller: oneshot::Sender<Outcome>,
 }
 
-/// The parts that wait for a connection to one node.
+/// The parts that are waiting to be sent to one node.
 #[derive(Default)]
 pub(super) struct Queue(Mutex<QueueState>);
 
 #[derive(Default)]
 struct QueueState {
-    /// By arrival.
+    /// The queued parts, keyed by arrival order.
     parts: BTreeMap<u64, Queued>,
+    /// Number of parts queued so far, which is also the key of the latest one.
     arrivals: u64,
-    /// Whether a task will take these parts.
+    /// Whether a task has been spawned that will send the queued parts.
     has_sender: bool,
 }
 
-/// The place of a part in its queue. If the caller stops waiting, the part is not sent any more.
+/// A caller's handle to its queued part. Dropping the ticket removes the part from the queue if it has not been sent
+/// yet.
 pub(super) struct Ticket<'a> {
     queue: &'a Queue,
-    /// `None` once the part is known to have left the queue.
+    /// The part's key in the queue. `None` once the part is known to have left the queue.
     number: Option<u64>,
     outcome: oneshot::Receiver<Outcome>,
 }
 
 impl Queue {
-    /// Queues `part`. With `true` the caller has to start a task that [takes](Self::take) it.
+    /// Queues `part`. If the returned flag is `true`, the caller must spawn a task that [takes](Self::take) and sends
+    /// it.
     pub fn push(&self, part: Part, timeout: Duration) -> (Ticket<'_>, bool) {
         let (caller, outcome) = oneshot::channel();
         let mut state = self.state();
@@ -122,7 +133,8 @@ impl Queue {
         (Ticket { queue: self, number: Some(number), outcome }, !std::mem::replace(&mut state.has_sender, true))
     }
 
-    /// Takes the first parts. With `true` some are left, and the caller has to start another task for those.
+    /// Removes the oldest parts from the queue, as one batch. If the returned flag is `true`, parts remain and the
+    /// caller must spawn another task for them.
     pub fn take(&self) -> (Batch, bool) {
         let (mut batch, mut state) = (Batch::default(), self.state());
         let queued_bytes: usize = state.parts.values().take(PARTS_MAX.get()).map(|queued| queued.part.line.len()).sum();
@@ -140,7 +152,7 @@ impl Queue {
         (batch, state.has_sender)
     }
 
-    /// Ends all parts, since there is no connection for them.
+    /// Fails all queued parts with `error`. Called when no connection to the node could be opened.
     pub fn refuse_all(&self, error: &RequestError) {
         let mut state = self.state();
         state.has_sender = false;
@@ -155,14 +167,14 @@ impl Queue {
 }
 
 impl Ticket<'_> {
-    /// Waits for the end of the part.
+    /// Waits for the part's outcome.
     pub async fn outcome(&mut self) -> Outcome {
         let outcome = (&mut self.outcome).await;
         self.number = None;
         outcome.unwrap_or_else(|_| Outcome::Failed(RequestError::Lost("the task of its batch has ended".into())))
     }
 
-    /// Takes the part out of the queue. False if it has left already.
+    /// Removes the part from the queue. Returns `false` if it was no longer queued, and so may have been sent.
     pub fn withdraw(&mut self) -> bool {
         self.number.take().is_some_and(|number| self.queue.state().parts.remove(&number).is_some())
     }
@@ -174,14 +186,14 @@ impl Drop for Ticket<'_> {
     }
 }
 
-/// Parts that have left their queue.
+/// Parts that were taken from the queue to be sent in one `POST /batch`.
 #[derive(Default)]
 pub(super) struct Batch {
     pub body: Vec<u8>,
     pub wants_hints: bool,
-    /// No caller waits for longer.
+    /// The longest timeout of any caller in the batch.
     pub timeout: Duration,
-    /// By part, until that has its outcome.
+    /// Each part's channel to its caller, by part index. `None` once the outcome has been delivered.
     callers: Vec<Option<oneshot::Sender<Outcome>>>,
 }
 
@@ -190,12 +202,13 @@ impl Batch {
         self.callers.len()
     }
 
-    /// Gives each caller the line of its part. `own_hint` is the hint for keys that the node leads itself.
+    /// Reads the response body, and delivers each line to the caller of its part. `own_hint` is the route hint for keys
+    /// that the responding node leads itself.
     pub async fn deliver(&mut self, mut body: Incoming, own_hint: Option<RouteHint>) -> Result<(), RequestError> {
         let mut begun = Vec::new();
         while let Some(frame) = body.frame().await {
             let Ok(chunk) = frame.map_err(|error| RequestError::Lost(error.to_string()))?.into_data() else { continue };
-            // A chunk may end within a line, and so within a character.
+            // Parse only complete lines. A chunk may end in the middle of a line, and even of a UTF-8 character.
             let (lines, rest) = chunk.split_at(chunk.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1));
             if begun.is_empty() {
                 self.deliver_lines(lines, own_hint.as_ref())?;
@@ -215,7 +228,7 @@ impl Batch {
         for line in str::from_utf8(lines).map_err(|_| malformed())?.lines() {
             let PartAnswer { part, status, version, value, value_base64, route_hint } =
                 serde_json::from_str(line).map_err(|_| malformed())?;
-            // The body of `/kv/KEY` is the value, or JSON with the field `error`.
+            // Rebuild the body that `/kv/KEY` would have returned: the value, or JSON with an `error` field.
             let body = match (value, value_base64) {
                 (Some(Text(text)), _) => text.into_owned().into(),
                 (None, Some(Text(base64))) => BASE64_STANDARD.decode(&*base64).map_err(|_| malformed())?.into(),
@@ -230,7 +243,7 @@ impl Batch {
         Ok(())
     }
 
-    /// Ends the parts that have no outcome yet.
+    /// Delivers `outcome` to every part that has no outcome yet.
     pub fn end(&mut self, outcome: &Outcome) {
         for caller in self.callers.iter_mut().filter_map(Option::take) {
             let _ = caller.send(outcome.clone());

@@ -1,4 +1,5 @@
-//! Tells a refusal of a token that cannot change from that of a node which has not heard of a new user or right yet.
+//! Distinguishes a permanent 401 or 403 from a temporary one, sent by a node that has not yet learned of a new user or
+//! permission.
 
 use std::time::Duration;
 
@@ -7,19 +8,20 @@ use serde_json::Value;
 use super::{Client, http::host_of};
 use crate::{env::Env, types::Instant};
 
-/// The time in which a node that reaches Prophet gets the current users. It asks every five seconds, and a question
-/// that was under way during an outage may have to time out first.
+/// How long a node that can reach Prophet may take to learn the current users. It polls every five seconds, and a poll
+/// sent during an outage may have to time out first.
 const USERS_KNOWN_AFTER: Duration = Duration::from_secs(8);
 
-/// The answers 401 and 403 that a tool has got in a row.
+/// Tracks how long a tool has been getting only 401 and 403 responses.
 #[derive(Default)]
 pub struct Denials {
-    /// Since when each request was denied by a node that reaches Prophet.
+    /// Start of the current unbroken series of denials by a node that can reach Prophet.
     since: Option<Instant>,
 }
 
 impl Denials {
-    /// Takes the result of each request to `nodes`, and says whether every further one would be denied too.
+    /// Records whether the latest request to `nodes` was denied. Returns `true` once the denials have lasted so long
+    /// that retrying is pointless.
     pub async fn are_final<E: Env>(&mut self, env: &E, nodes: &[String], is_denied: bool) -> bool {
         if !is_denied || lacks_prophet(env, nodes).await {
             self.since = None;
@@ -30,9 +32,10 @@ impl Denials {
     }
 }
 
-/// Whether Prophet does not answer the first of `nodes` that runs, which is the node that gets the requests.
+/// Returns whether the first responsive node in `nodes`, which is the one that receives the requests, cannot reach
+/// Prophet. Also returns `true` if no node responds.
 async fn lacks_prophet<E: Env>(env: &E, nodes: &[String]) -> bool {
-    // A request to all nodes would pass over one that is not ready.
+    // Use a separate client for each node, because a client of all nodes would skip one that is not ready.
     for node in nodes {
         let client = Client::with_env(env.clone(), [host_of(node)]);
         if let Ok(answer) = client.request("GET", "/ready?verbose", None, &[]).await {

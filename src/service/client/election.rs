@@ -1,4 +1,5 @@
-//! A leader election is a [`Lock`] whose value tells others where to find the leader.
+//! Leader election for applications. An election is a [`Lock`] whose value tells the other participants where to find
+//! the leader.
 
 use std::time::Duration;
 
@@ -7,18 +8,19 @@ use bytes::Bytes;
 use super::{Client, Event, Failure, Keys, Lock, Start, Watch};
 use crate::env::Env;
 
-/// The leaders of an election, one after the other.
+/// Follows the successive leaders of an election. Created by [`Client::observe`].
 pub struct Leaders {
     watch: Watch,
-    /// The value of the key by the events so far.
+    /// The current value of the election key, according to the watch events so far.
     holder: Option<Bytes>,
-    /// The value that the program has heard of last, once it has.
+    /// The value last reported to the caller. The outer `None` means that nothing has been reported yet.
     reported: Option<Option<Bytes>>,
 }
 
 impl<E: Env> Client<E> {
-    /// Waits until this program is the leader of the election in `key`. Others then see `value`, such as its address.
-    /// It leads as long as it holds the lock, and resigns with [`Lock::unlock`]. See [`Self::lock`] for `ttl`.
+    /// Waits until this program is elected leader of the election in `key`. Other participants then see `value`, which
+    /// is typically the leader's address. The program stays leader as long as it holds the returned lock, and resigns
+    /// with [`Lock::unlock`]. See [`Self::lock`] for how to choose `ttl`.
     ///
     /// ```no_run
     /// # use matrixkv_service as matrixkv;
@@ -46,27 +48,28 @@ impl<E: Env> Client<E> {
         self.wait_for_lock(key.as_ref(), Some(value.as_ref()), ttl).await
     }
 
-    /// The value of the present leader of the election in `key`; `None` if it has none.
+    /// Returns the value published by the current leader of the election in `key`, or `None` if there is no leader.
     pub async fn leader(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>, Failure> {
         Ok(self.get(key).await?.map(|holder| value_of(&holder.value)))
     }
 
-    /// Follows the election in `key`. This fails as [`Self::watch`] does.
+    /// Starts following the leader changes of the election in `key`. Fails in the same cases as [`Self::watch`].
     pub async fn observe(&self, key: impl AsRef<[u8]>) -> Result<Leaders, Failure> {
         Ok(Leaders { watch: self.watch(Keys::one(key), Start::List).await?, holder: None, reported: None })
     }
 }
 
 impl Leaders {
-    /// The value of the present leader at first, and then that of each later one. `None` stands for a time without a
-    /// leader. If the future is dropped, as in a `select!`, no change is lost.
+    /// Returns the current leader's value on the first call, and waits for the next change of leader on later calls.
+    /// `None` means that there is no leader. Cancel safe: if the future is dropped, as in a `select!`, no change is
+    /// lost.
     pub async fn changed(&mut self) -> Result<Option<Bytes>, Failure> {
         loop {
             match self.watch.event().await? {
                 Event::Put { value, .. } => self.holder = Some(value),
                 Event::Delete(_) | Event::Expire(_) | Event::DeleteRange(_) => self.holder = None,
                 Event::Listed => {}
-                // The key is listed again, and may have the same holder.
+                // Report nothing yet: the watch lists the key again, and the holder may turn out to be unchanged.
                 Event::ReadAgain(_) => {
                     self.holder = None;
                     continue;
@@ -81,7 +84,7 @@ impl Leaders {
     }
 }
 
-/// The part after the holder's name.
+/// Extracts the leader's published value from the lock's value, in which it follows the holder's name and a space.
 fn value_of(holder: &Bytes) -> Bytes {
     holder.iter().position(|byte| *byte == b' ').map_or_else(Bytes::new, |space| holder.slice(space + 1..))
 }

@@ -1,21 +1,21 @@
-//! The ends of a request that was not done: it did not happen, or it may have.
+//! The client's error type, which distinguishes requests that did not happen from those that may have.
 
-/// The reason why a request was not done.
+/// The error of a failed request. The request had no effect, unless the variant is [`Failure::Unknown`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Failure {
-    /// The request is wrong. It did not happen.
+    /// The request is invalid, and had no effect.
     #[error("{0}")]
     Invalid(String),
-    /// The caller is not known. It did not happen.
+    /// The caller could not be authenticated. The request had no effect.
     #[error("{0}")]
     Unauthenticated(String),
-    /// The caller may not do it. It did not happen.
+    /// The caller lacks permission. The request had no effect.
     #[error("{0}")]
     Denied(String),
-    /// It did not happen now, and may be tried again.
+    /// A transient failure. The request had no effect, and can safely be retried.
     #[error("{0}")]
     NotNow(String),
-    /// A write or a command that may or may not have happened.
+    /// The outcome is unknown: the write or command may or may not have taken effect.
     #[error("{0}")]
     Unknown(String),
 }

@@ -1,4 +1,5 @@
-//! What the client's [sites](crate::buggify) do to a request. A real client has none of this code.
+//! The faults that the simulator injects into client requests at [buggify sites](crate::buggify). Production clients
+//! contain none of this code.
 
 use super::{
     http::{Connection, PATIENCE, RequestError},
@@ -17,7 +18,8 @@ pub(super) fn lost() -> RequestError {
     RequestError::Lost("the simulator has dropped the answer".into())
 }
 
-/// Sends `request` after `pause`, as a proxy may, and gives the error that its caller hears now.
+/// Sends `request` in the background after `pause`, as a slow proxy might. Returns the error that the caller sees
+/// immediately.
 pub(super) fn postpone<E: Env>(env: &E, pause: Pause, mut connection: Connection, request: Request) -> RequestError {
     let method = request.method.to_owned();
     let path = request.path.to_owned();

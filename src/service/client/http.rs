@@ -1,5 +1,5 @@
-//! A small HTTP/1.1 client over the Env's streams, for `ctl`, discovery and simulated clients. An error says whether
-//! the request can have arrived.
+//! A minimal HTTP/1.1 client on top of `Env` streams, used by `ctl`, discovery and simulated clients. Its errors state
+//! whether the request may have reached the server.
 
 use std::{error::Error, io, iter::successors, time::Duration};
 
@@ -20,24 +20,24 @@ use crate::{
     text::printable,
 };
 
-/// Bytes of the longest answer.
+/// Maximum size of a response body, in bytes.
 pub(super) const ANSWER_BYTES_MAX: usize = 256 << 20;
 
-/// The time for an answer: a little more than a node's own deadline.
+/// Default timeout for a response. Slightly longer than a node's default request deadline.
 pub(super) const PATIENCE: Duration = Duration::from_secs(8);
 
-/// The reason why there is no answer.
+/// The error when a request gets no HTTP response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
-    /// The request did not leave: it did not happen.
+    /// The request was not sent, and had no effect.
     #[error("not sent: {0}")]
     NotSent(String),
-    /// The request left, and no complete answer came: it may have happened.
+    /// The request was sent, but no complete response arrived. It may have taken effect.
     #[error("no answer: {0}")]
     Lost(String),
 }
 
-/// The fields of an error's answer by which a client decides.
+/// The fields of an error response that a client acts on.
 #[derive(Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) struct Refused {
@@ -51,19 +51,19 @@ impl Refused {
     }
 }
 
-/// An answer.
+/// A complete HTTP response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Answer {
-    /// The status code.
+    /// The HTTP status code.
     pub status: u16,
-    /// The `ETag`, if there is one.
+    /// The `ETag` header, if present.
     pub tag: Option<String>,
-    /// The body.
+    /// The response body.
     pub body: Bytes,
 }
 
 impl Answer {
-    /// The version in the `ETag`.
+    /// Returns the key's version, parsed from the `ETag` header.
     pub fn version(&self) -> Option<u64> {
         self.tag.as_ref()?.trim_matches('"').parse().ok()
     }
@@ -76,26 +76,28 @@ impl From<Response<Bytes>> for Answer {
     }
 }
 
-/// A connection for several requests.
+/// An HTTP/1.1 connection to one node, which can be reused for consecutive requests.
 pub struct Connection {
     host: String,
-    /// The header with the user's token.
+    /// The value of the `Authorization` header, if the address included a token.
     authorization: Option<String>,
     sender: SendRequest<Full<Bytes>>,
-    /// An answer has said that the connection ends, as those of a proxy may. hyper shows that only a little later.
+    /// Whether the last response had `Connection: close`, as a proxy's may. hyper reports the closure only a little
+    /// later.
     is_ending: bool,
 }
 
 impl Connection {
-    /// Connects to `address` (`host:port`, or `token@host:port` for the requests of a user).
+    /// Connects to `address`, which is `host:port`, or `token@host:port` to authenticate every request with that token.
     pub async fn open<E: Env>(env: &E, address: &str) -> Result<Connection, RequestError> {
         let Some((token, address)) = address.rsplit_once('@') else { return Connection::connect(env, address).await };
         let connection = Connection::open_for_token(env, address, "/version").await?;
         Ok(Connection { authorization: Some(format!("Bearer {token}")), ..connection })
     }
 
-    /// Connects to `address` for requests that carry a token. Without TLS, a `GET` of `probe_path` must first show that
-    /// the port does not expect TLS. Otherwise a forgotten CA would send the token in clear text.
+    /// Opens a connection on which a token can safely be sent. Without TLS, first sends a `GET` of `probe_path` to
+    /// check that the port does not expect TLS. Otherwise a user who forgot to configure the CA would leak the token in
+    /// clear text.
     #[doc(hidden)]
     pub async fn open_for_token<E: Env>(env: &E, address: &str, probe_path: &str) -> Result<Connection, RequestError> {
         let mut connection = Connection::connect(env, address).await?;
@@ -105,7 +107,7 @@ impl Connection {
         let answer = connection.request("GET", probe_path, b"").await.map_err(|error| match error {
             RequestError::NotSent(why) | RequestError::Lost(why) => RequestError::NotSent(why),
         })?;
-        // nginx, Apache and Go's server answer so at a TLS port, in clear text.
+        // nginx, Apache and Go's server all send a plain-text 400 when they get a plain request on a TLS port.
         if answer.status == 400 {
             let why = "answers a plain request with status 400, so it probably expects TLS";
             return Err(RequestError::NotSent(format!("{address}: {why}")));
@@ -116,35 +118,35 @@ impl Connection {
     async fn connect<E: Env>(env: &E, address: &str) -> Result<Connection, RequestError> {
         let not_sent = |error: String| RequestError::NotSent(format!("{address}: {error}"));
         let stream = env.connect(address).await.map_err(|error| {
-            // The address is named once.
+            // Strip the address from the inner error, because `not_sent` already adds it.
             not_sent(error.to_string().replace(&format!("cannot connect to {address}"), "cannot connect"))
         })?;
         let (sender, connection) =
             http1::handshake(TokioIo::new(stream)).await.map_err(|error| not_sent(error.to_string()))?;
         env.spawn("http client", async move {
-            // Callers learn from their own requests how it ended.
+            // Ignore the result: callers see a connection error through their own requests.
             let _ = connection.await;
         });
         Ok(Connection { host: address.to_owned(), authorization: None, sender, is_ending: false })
     }
 
-    /// Sends `host` as the header of that name, in place of the address.
+    /// Overrides the `Host` header, which defaults to the address.
     #[doc(hidden)]
     pub fn with_host(self, host: String) -> Connection {
         Connection { host, ..self }
     }
 
-    /// Whether the other side has closed it, or has announced that.
+    /// Returns whether the server has closed the connection, or has announced that it will.
     pub fn is_closed(&self) -> bool {
         self.is_ending || self.sender.is_closed()
     }
 
-    /// Sends a request, and waits for the complete answer.
+    /// Sends a request, and waits for the complete response.
     pub async fn request(&mut self, method: &str, path: &str, body: &[u8]) -> Result<Answer, RequestError> {
         self.request_with(method, path, None, body).await
     }
 
-    /// As [`Self::request`], with one more header.
+    /// Sends a request with an optional extra header, and waits for the complete response.
     pub async fn request_with(
         &mut self,
         method: &str,
@@ -155,7 +157,7 @@ impl Connection {
         self.exchange(method, path, header.as_slice(), body).await.map(Answer::from)
     }
 
-    /// As [`Self::request`], with any headers, and with all headers of the answer.
+    /// Sends a request with the given headers, and returns the complete response including all of its headers.
     pub async fn exchange(
         &mut self,
         method: &str,
@@ -166,7 +168,7 @@ impl Connection {
         complete(self.send(method, path, headers, body).await?).await
     }
 
-    /// Sends a request, and waits for the head of the answer.
+    /// Sends a request, and returns as soon as the response headers arrive.
     pub(super) async fn send(
         &mut self,
         method: &str,
@@ -177,7 +179,7 @@ impl Connection {
         self.send_owned(method, path, headers, Bytes::copy_from_slice(body)).await
     }
 
-    /// As [`Self::send`], without a copy of the body.
+    /// Sends a request like [`Self::send`], but takes ownership of the body to avoid a copy.
     pub(super) async fn send_owned(
         &mut self,
         method: &str,
@@ -185,7 +187,8 @@ impl Connection {
         headers: &[(&str, &str)],
         body: Bytes,
     ) -> Result<Response<Incoming>, RequestError> {
-        // Only a connection that was closed before this proves that nothing has left.
+        // Check for a closed connection before sending. Only at this point does a closure prove that the request was
+        // not sent.
         let closed = |_| RequestError::NotSent(format!("{}: the connection was closed", self.host));
         self.sender.ready().await.map_err(closed)?;
         let request = Request::builder().method(method).uri(path).header("host", &self.host);
@@ -200,15 +203,15 @@ impl Connection {
     }
 }
 
-/// The answer with its whole body.
+/// Reads the whole body of a response, up to [`ANSWER_BYTES_MAX`].
 pub(super) async fn complete(answer: Response<Incoming>) -> Result<Response<Bytes>, RequestError> {
     let (head, body) = answer.into_parts();
     let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await;
     Ok(Response::from_parts(head, body.map_err(|error| RequestError::Lost(error.to_string()))?.to_bytes()))
 }
 
-/// A request got no answer. hyper's own words leave the cause out. A stream fails with `PermissionDenied` if the other
-/// side has refused its handshake, and so has read no request.
+/// Classifies a hyper error as not sent or lost, and adds the chain of causes that hyper's own message omits.
+/// `PermissionDenied` counts as not sent: it means that the server rejected the handshake, and so read no request.
 fn without_answer(error: &hyper::Error) -> RequestError {
     let causes = || successors(Some(error as &(dyn Error + 'static)), |error| (*error).source());
     let why = causes().map(ToString::to_string).collect::<Vec<_>>().join(": ");
@@ -217,19 +220,21 @@ fn without_answer(error: &hyper::Error) -> RequestError {
     if is_unsent { RequestError::NotSent(why) } else { RequestError::Lost(why) }
 }
 
-/// The `host:port` of a node's address, without a token.
+/// Returns the `host:port` part of a node's address, without any `token@` prefix.
 pub fn host_of(address: &str) -> &str {
     address.rsplit_once('@').map_or(address, |(_, host)| host)
 }
 
-/// The `error` of an answer. It may quote a key, so control characters become escapes.
+/// Formats the `error` field and the status of an error response as a message. Control characters are escaped, because
+/// the error may quote a key.
 pub fn reason(status: u16, body: &[u8]) -> String {
     let parsed: Option<Outcome> = serde_json::from_slice(body).ok();
     let error = parsed.as_ref().map(|outcome| outcome.error.as_str()).filter(|error| !error.is_empty());
     format!("{} (status {status})", printable(error.unwrap_or("no reason was given")))
 }
 
-/// Asks over `connection`, which is opened first if there is none, and kept if it is still good.
+/// Sends one request to `node`, with the default timeout. Reuses `connection` or opens a new one, and stores it back
+/// for reuse if a response arrives.
 pub async fn ask_one<E: Env>(
     env: &E,
     connection: &mut Option<Connection>,

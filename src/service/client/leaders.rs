@@ -1,22 +1,22 @@
-//! The leaders of key ranges, as the hints in answers have named them. A wrong entry costs a hop, since any node serves
-//! any key, and the answer over that hop corrects the entry.
+//! The client's cache of which node leads each key range, filled from route hints. A stale entry only costs an extra
+//! hop, since any node serves any key, and the response then corrects the entry.
 //!
-//! Invariant: the ranges never overlap (asserted).
+//! Invariant: the cached ranges never overlap (asserted).
 
 use std::{collections::BTreeMap, ops::Bound};
 
 use super::route_hint::{NodeName, RouteHint};
 use crate::{invariant::invariant, types::KeyRange};
 
-/// Ranges that are remembered.
+/// Maximum number of cached ranges.
 const RANGES_MAX: usize = 65_536;
 
-/// By the start of their range.
+/// A cache of key ranges and their leader nodes, keyed by each range's start.
 #[derive(Default)]
 pub(super) struct Leaders(BTreeMap<Vec<u8>, (KeyRange, NodeName)>);
 
 impl Leaders {
-    /// The node that has led `key`.
+    /// Returns the last known leader of `key`.
     pub fn of(&self, key: &[u8]) -> Option<NodeName> {
         self.entry(key).map(|(_, leader)| *leader)
     }
@@ -26,19 +26,19 @@ impl Leaders {
         entry.0.contains(key).then_some(entry)
     }
 
-    /// Takes the hint in the answer to a request for `key`.
+    /// Updates the cache from the route hint in the response to a request for `key`.
     pub fn take_hint(&mut self, key: &[u8], hint: RouteHint) {
         if let Some((range, leader)) = hint.elsewhere {
             return self.learn(range, leader);
         }
-        // The node leads the key itself, or knows no leader.
+        // The responding node leads the key itself, or knows no leader. Drop any entry that points to another node.
         if let Some((range, _)) = self.entry(key).filter(|(_, leader)| *leader != hint.node) {
             let start = range.start.clone();
             self.0.remove(&start);
         }
     }
 
-    /// Replaces all entries that overlap `range`.
+    /// Caches `leader` for `range`, and evicts all entries that overlap it.
     fn learn(&mut self, range: KeyRange, leader: NodeName) {
         let end = if range.end.is_empty() { Bound::Unbounded } else { Bound::Excluded(&range.end[..]) };
         let before_end = self.0.range::<[u8], _>((Bound::Unbounded, end)).rev();

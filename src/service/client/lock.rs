@@ -1,10 +1,11 @@
-//! A lock is a key with a TTL, whose value begins with a random name of its holder. A task renews it.
+//! Distributed locks. A lock is a key with a TTL, whose value starts with a random name that identifies the holder. A
+//! background task renews the TTL.
 //!
 //! Invariants:
-//! - each attempt has a name of its own and a session, so no value is granted twice, however late a request arrives
-//!   (workload `locks`);
-//! - a holder counts a TTL from before the first try of its request, so it gives a lock up before the cluster does
-//!   (test `a_holder_with_late_answers_gives_up_before_its_successor`).
+//! - each attempt to acquire a lock uses a new holder name and a client session, so no value is granted twice, however
+//!   late a request arrives (workload `locks`);
+//! - a holder measures the TTL from before it first sent the request, so it considers the lock lost before the cluster
+//!   expires it (test `a_holder_with_late_answers_gives_up_before_its_successor`).
 
 use std::{
     fmt,
@@ -26,23 +27,25 @@ use crate::{
     types::Instant,
 };
 
-/// A lock is renewed after this part of its TTL.
+/// A lock is renewed after its TTL divided by this number.
 const RENEWAL_PART: u32 = 3;
-/// A holder gives up this part of the TTL early, since the clock of a node may run faster than its own.
+/// A holder considers its lock lost early by the TTL divided by this number, because a node's clock may run faster than
+/// its own.
 const MARGIN_PART: u32 = 10;
-/// A request waits for one node for this part of the TTL, so that another node can be asked in time.
+/// The per-node timeout of lock requests is the TTL divided by this number, which leaves time to fail over to another
+/// node.
 const TIMEOUT_PART: u32 = 5;
 const TIMEOUT_MIN: Duration = Duration::from_secs(1);
-/// The period of retries for a client that has none.
+/// Retry period for lock requests, if the client has no retries configured.
 const RETRIES: Duration = Duration::from_secs(30);
-/// The pause of a waiter that has no watch, and after a renewal that was refused for good.
+/// Delay before the next attempt, when a waiter could not open a watch or a renewal returned an error.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// A lock that this program holds. It is renewed until it is lost, unlocked or dropped. A dropped lock is released in
-/// the background, or by its TTL if the program ends first.
+/// A distributed lock that this program holds. It is renewed automatically until it is lost, unlocked or dropped.
+/// Dropping it releases it in the background. If the program exits first, the lock expires with its TTL.
 ///
-/// A program that was paused may act on a lock that it has lost. So guard writes with [`Txn::when_held`], and send the
-/// [fencing token](Self::token) to other systems.
+/// A program that was paused may act on a lock that it has already lost. To be safe, guard writes with
+/// [`Txn::when_held`], and pass the [fencing token](Self::token) to other systems.
 ///
 /// ```no_run
 /// # use matrixkv_service as matrixkv;
@@ -63,40 +66,43 @@ pub struct Lock {
     holder: Bytes,
     token: u64,
     lost: Signal,
-    /// Asks the clock, since the task that renews may not have run for long.
+    /// Checks the lock's deadline against the clock. `lost` alone is not enough, because the renewal task may not have
+    /// run for a long time.
     is_in_time: Box<dyn Fn() -> bool + Send + Sync>,
     release: oneshot::Sender<Released>,
 }
 
-/// Gets the result of a release.
+/// The channel on which the renewal task reports the result of releasing a lock.
 type Released = oneshot::Sender<Result<bool, Failure>>;
 
 impl Lock {
-    /// The fencing token. It is higher than that of each earlier holder of this key.
+    /// Returns the fencing token, which is higher than the token of every earlier holder of this lock.
     pub fn token(&self) -> u64 {
         self.token
     }
 
-    /// The value that the key has while this lock is held, and never afterwards.
+    /// Returns the value that the lock's key has while this lock is held. No later holder has the same value.
     pub fn holder(&self) -> &[u8] {
         &self.holder
     }
 
-    /// Whether it is still held, as far as this program knows.
+    /// Returns whether the lock is still held, as far as this program knows.
     pub fn is_held(&self) -> bool {
         !self.lost.is_raised() && (self.is_in_time)()
     }
 
-    /// Resolves when it is lost: nine tenths of the TTL have passed since the first try of its last renewal, or a
-    /// renewal has found the key deleted or changed.
+    /// Resolves when the lock is lost: either nine tenths of the TTL have passed since the last successful renewal was
+    /// first sent, or a renewal found the key deleted or changed.
     pub async fn lost(&self) {
         self.lost.raised().await;
     }
 
-    /// Releases it. `false` if the key was not this lock's any more. After a failure its TTL releases it.
+    /// Releases the lock. Returns `false` if it was no longer held. If the request fails, the lock expires with its
+    /// TTL.
     pub async fn unlock(self) -> Result<bool, Failure> {
         let (released, result) = oneshot::channel();
-        // The task ends only with its runtime, and then `result` fails.
+        // Sending fails only if the renewal task's runtime has shut down. `result` then fails too, and reports the
+        // error.
         let _ = self.release.send(released);
         result.await.unwrap_or_else(|_| Err(runtime_is_gone()))
     }
@@ -116,21 +122,23 @@ impl Txn {
 }
 
 impl<E: Env> Client<E> {
-    /// Takes the lock in `key`, and waits on a watch while another program holds it. Waiters have no order. If the
-    /// holder dies, the lock is free after `ttl`, which must outlast a failover: ten seconds are a good choice.
+    /// Acquires the lock stored in `key`. While another program holds it, waits by watching the key. Waiters are not
+    /// served in order. If the holder crashes, the lock becomes free after `ttl`. The TTL must be longer than a
+    /// failover, and ten seconds is a good choice.
     ///
-    /// Its requests are [retried](Self::with_retries), for 30 seconds unless the client has another period. Drop the
-    /// future to stop waiting.
+    /// Lock requests are [retried](Self::with_retries) for the client's retry period, or for 30 seconds if it has none.
+    /// Drop the future to stop waiting.
     pub async fn lock(&self, key: impl AsRef<[u8]>, ttl: Duration) -> Result<Lock, Failure> {
         self.wait_for_lock(key.as_ref(), None, ttl).await
     }
 
-    /// As [`Self::lock`], without waiting. `None` if another program holds it.
+    /// Tries to acquire the lock like [`Self::lock`], but returns `None` instead of waiting if another program holds
+    /// it.
     pub async fn try_lock(&self, key: impl AsRef<[u8]>, ttl: Duration) -> Result<Option<Lock>, Failure> {
         self.for_lock(ttl).attempt_lock(key.as_ref(), None, ttl).await
     }
 
-    /// A `label` follows the holder's name in the value, after a space.
+    /// Waits until the lock is acquired. A `label` is stored in the key's value, after the holder's name and a space.
     pub(super) async fn wait_for_lock(&self, key: &[u8], label: Option<&[u8]>, ttl: Duration) -> Result<Lock, Failure> {
         let (client, mut watch) = (self.for_lock(ttl), None);
         loop {
@@ -138,7 +146,8 @@ impl<E: Env> Client<E> {
                 return Ok(lock);
             }
             let Some(changes) = &mut watch else {
-                // The next attempt follows the beginning of the watch, so no release is missed between them.
+                // Try the lock again after opening the watch. Otherwise a release just before the watch began would be
+                // missed.
                 watch = Client { retries: None, ..self.clone() }.watch(Keys::one(key), Start::Now).await.ok();
                 if watch.is_none() {
                     self.nodes.env.sleep(PAUSE).await;
@@ -150,12 +159,14 @@ impl<E: Env> Client<E> {
         }
     }
 
+    /// Returns a clone of this client with the timeout and retries that suit a lock with this `ttl`.
     fn for_lock(&self, ttl: Duration) -> Client<E> {
         let client = self.clone().with_timeout(self.nodes.timeout.min(TIMEOUT_MIN.max(ttl / TIMEOUT_PART)));
         if self.retries.is_some() { client } else { client.with_retries(RETRIES) }
     }
 
-    /// The attempt runs in a task, which releases the lock if this future was dropped meanwhile.
+    /// Makes one attempt to acquire the lock. The attempt runs in its own task, which releases the lock if this future
+    /// has been dropped in the meantime.
     async fn attempt_lock(&self, key: &[u8], label: Option<&[u8]>, ttl: Duration) -> Result<Option<Lock>, Failure> {
         let mut holder = random_name(&mut self.nodes.env.rng()).into_bytes();
         if let Some(label) = label {
@@ -178,13 +189,13 @@ fn runtime_is_gone() -> Failure {
     Failure::Unknown("the runtime of the lock has ended".into())
 }
 
-/// One attempt to hold a lock.
+/// The background task that makes one attempt to acquire a lock, and then renews and releases it.
 struct Claim<E: Env> {
     client: Client<E>,
     key: Bytes,
     holder: Bytes,
     ttl: Duration,
-    /// The key has this holder at least until then, unless a client changes it.
+    /// The time until which the lock is certain not to expire. Another client can still overwrite or delete the key.
     until: Arc<Mutex<Instant>>,
 }
 
@@ -198,11 +209,12 @@ impl<E: Env> Claim<E> {
         let (env, until) = (self.client.nodes.env.clone(), self.until.clone());
         let is_in_time = Box::new(move || env.now() < *until.lock().expect("no holder panics"));
         let (key, holder) = (self.key.clone(), self.holder.clone());
-        // If the caller has left, this drops the lock.
+        // If the caller has stopped waiting, this drops the lock, which triggers the release below.
         drop(grant.send(Ok(Some(Lock { key, holder, token, lost: lost.signal(), is_in_time, release }))));
         let released = match select(&mut is_released, pin!(self.keep())).await {
             Either::Left((released, _)) => released,
-            // The program may need the rest of the TTL to end its work, so only it releases the key.
+            // Signal the loss, but do not delete the key until the program unlocks. It may need the rest of the TTL to
+            // finish its work.
             Either::Right(((), is_released)) => {
                 probe!(Client, "a holder learns that its lock is lost");
                 lost.raise();
@@ -215,14 +227,15 @@ impl<E: Env> Claim<E> {
         }
     }
 
-    /// The fencing token, if the lock was free.
+    /// Acquires the lock if it is free, and returns the fencing token.
     async fn take(&self) -> Result<Option<u64>, Failure> {
         let (sent, set) = (self.now(), Step::set(&self.key, &self.holder).with_lifetime(self.ttl));
         let take = Txn::new().when(&self.key, When::Absent).then(set).otherwise(Step::get(&self.key));
         let taken = self.client.txn(&take).await?;
         let token = match (taken.is_then, taken.results.as_deref()) {
             (true, Some([set])) => set.version,
-            // The cluster has not kept the results of the first try. No renewal has changed the version yet.
+            // A retry found the transaction applied, but its results were not kept. Read the key instead: its version
+            // is still the token, since no renewal has changed it yet.
             (true, _) => {
                 self.client.get(&self.key).await?.filter(|own| own.value == self.holder).map(|own| own.version)
             }
@@ -255,7 +268,7 @@ impl<E: Env> Claim<E> {
         }
     }
 
-    /// Whether the key still had this holder.
+    /// Extends the lock's TTL. Returns `false` if the key no longer has this holder.
     async fn renew(&self) -> Result<bool, Failure> {
         let sent = self.now();
         buggify!(E, Client, "client-lock-renewal-late");
@@ -266,6 +279,7 @@ impl<E: Env> Claim<E> {
         Ok(is_held)
     }
 
+    /// Sets the lock's local deadline to the TTL, less a safety margin, after the request was `sent`.
     fn count_from(&self, sent: Instant) {
         planted!(LockFromAnswer, let sent = self.now());
         let until = sent + (self.ttl - self.ttl / MARGIN_PART);

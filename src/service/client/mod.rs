@@ -1,4 +1,4 @@
-//! The client for programs in Rust, [`Client`], and the HTTP connection below it.
+//! The Rust client for MatrixKV, [`Client`], and the low-level HTTP connection that it uses.
 
 mod batch;
 #[doc(hidden)]

@@ -1,8 +1,8 @@
-//! One node of a client: the connections to it, its [batches](super::batch), and how it has behaved.
+//! The client's state for one node: idle connections, queued [batches](super::batch), and the node's recent health.
 //!
-//! The kernel of a paused node still accepts connections and requests, so only silence shows the pause. A node counts
-//! as silent while its request is still waiting. That also works for callers who drop their requests after a time-out
-//! of their own.
+//! The kernel of a paused node still accepts connections and requests, so a pause shows only as silence. A node is
+//! therefore ranked as silent while a request to it is still pending, without waiting for the timeout. This also works
+//! for callers that cancel their requests after a timeout of their own.
 
 use std::{
     cmp::Reverse,
@@ -31,30 +31,30 @@ use crate::{
     types::Instant,
 };
 
-/// Unused connections to one node that are kept. Hints send all tasks of a program to any node, so each node may need
-/// as many connections as there are tasks.
+/// Maximum number of idle connections kept per node. Route hints may send all of a program's tasks to the same node, so
+/// each node may need as many connections as there are tasks.
 const IDLE_MAX: usize = 1024;
 
-/// How long a connection is kept without use: less than a node does. A write on a connection that closes just then
-/// would have an unknown outcome.
+/// How long the client keeps an idle connection. Shorter than the node's idle timeout, because a write sent just as the
+/// node closes the connection would have an unknown outcome.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// When a node has been asked and has answered nothing for this time, new requests prefer the other nodes.
+/// How long a node may leave all requests unanswered before new requests prefer other nodes.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(1);
 
-/// After a node has refused a batch, it gets single requests for this time. It may be upgraded meanwhile.
+/// How long the client sends only single requests to a node after a batch was rejected, for example by a proxy.
 const UNBATCHED_FOR: Duration = Duration::from_secs(10);
 
-/// A node, and how it has behaved.
+/// One node as the client sees it: its address, connections and recent health.
 pub(super) struct Node {
     address: String,
     state: Mutex<State>,
-    /// The requests in flight that could be parts of batches.
+    /// Number of batchable requests in flight to this node.
     open: AtomicUsize,
     queue: Queue,
 }
 
-/// A request among [`Node::open`], until it is dropped.
+/// Counts one in-flight request in [`Node::open`] until it is dropped.
 struct Open<'a>(&'a AtomicUsize);
 
 impl Drop for Open<'_> {
@@ -63,32 +63,34 @@ impl Drop for Open<'_> {
     }
 }
 
-/// An answer, and the hint in it.
+/// A response together with its route hint, if any.
 type Hinted = (Answer, Option<RouteHint>);
 
 #[derive(Default)]
 struct State {
-    /// Unused connections, with when each was used last. The oldest comes first.
+    /// Idle connections with the time of their last use, oldest first.
     idle: VecDeque<(Instant, Connection)>,
-    /// The node counts as silent from then on, unless it answers.
+    /// The time from which the node is ranked as silent. Any response clears it.
     silent_from: Option<Instant>,
-    /// The time of its last answer, if that says that it cannot serve now.
+    /// The time of the node's last response, if that response said that it is unavailable.
     refused: Option<Instant>,
-    /// It is not asked whether it is ready before this time.
+    /// The earliest time for the next readiness check.
     next_check: Instant,
-    /// It gets no batch before this time.
+    /// The time before which no batches are sent to the node.
     unbatched_until: Instant,
-    /// Its name in the last answer with a hint, and the time of that answer.
+    /// The name that the node reported in its latest route hint, and the time of that response.
     named: Option<(NodeName, Instant)>,
 }
 
-/// Nodes with a lower rank are asked first.
+/// A node's priority for new requests. Nodes with a lower rank are tried first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Rank {
     Serving,
-    /// These take turns.
+    /// The node reported at this time that it is unavailable. The oldest report sorts first, so such nodes are tried in
+    /// rotation.
     Refusing(Instant),
-    /// The shortest silence comes first: that node may only be waiting for an election.
+    /// The node has been unresponsive since this time. The shortest silence sorts first, because that node may only be
+    /// waiting for an election.
     Silent(Reverse<Instant>),
 }
 
@@ -97,12 +99,12 @@ impl Node {
         Node { address, state: Mutex::default(), open: AtomicUsize::new(0), queue: Queue::default() }
     }
 
-    /// Its name in the last answer with a hint, and the time of that answer.
+    /// Returns the name that the node reported in its latest route hint, and the time of that response.
     pub fn named(&self) -> Option<(NodeName, Instant)> {
         self.state().named
     }
 
-    /// Whether it may be asked now if it is ready. It may not again within `pause`.
+    /// Returns whether a readiness check is due. If so, the next one becomes due only after `pause`.
     pub fn begin_check(&self, now: Instant, pause: Duration) -> bool {
         let mut state = self.state();
         let is_due = now >= state.next_check;
@@ -120,7 +122,7 @@ impl Node {
         }
     }
 
-    /// Asks once, and notes how the node has behaved.
+    /// Sends `request` once, without batching, and updates the node's health from the result.
     pub async fn ask<E: Env>(&self, env: &E, timeout: Duration, request: Request<'_>) -> Result<Hinted, RequestError> {
         let kept = self.begin(env.now());
         let mut is_connected = false;
@@ -163,8 +165,8 @@ impl Node {
         }
     }
 
-    /// As [`Self::ask`], for a request that [fits](Part::fits) into a batch. Without others in flight it goes alone,
-    /// so a single caller pays nothing for batches.
+    /// Sends a request that [can be batched](Part::fits). The request joins a batch only if others are in flight, so a
+    /// single caller pays nothing for batching.
     pub async fn ask_for_key<E: Env>(
         self: &Arc<Self>,
         env: &E,
@@ -187,7 +189,7 @@ impl Node {
                 Outcome::Alone => timeout = timeout.saturating_sub(env.now().since(began)),
             }
         }
-        // Most requests under load never get here, and need no space for this future.
+        // Box this future to keep the enclosing one small. Under load, most requests are batched and never get here.
         Box::pin(self.ask(env, timeout, request)).await
     }
 
@@ -213,14 +215,14 @@ impl Node {
         outcome.unwrap_or_else(|| Outcome::Failed(self.timed_out(timeout, !ticket.withdraw())))
     }
 
-    /// Sends the next batch in a task of its own, since any of its callers may stop waiting.
+    /// Spawns a task that sends the next batch. No caller can send it, because any of them may be cancelled.
     fn start_sender<E: Env>(self: Arc<Self>, env: &E, connect_timeout: Duration) {
         let own_env = env.clone();
         env.spawn("send a batch", async move { self.send_batch(&own_env, connect_timeout).await });
     }
 
     async fn send_batch<E: Env>(self: Arc<Self>, env: &E, connect_timeout: Duration) {
-        // The callers that one answer has woken are ready to run, and their next requests join this batch.
+        // Yield first, so that the callers woken by the previous response can add their next requests to this batch.
         env.let_others_run().await;
         let kept = self.state().take_idle(env.now());
         let opened = match kept {
@@ -246,7 +248,7 @@ impl Node {
         self.state().keep(env.now(), connection);
     }
 
-    /// Sends `batch`, and gives each part its outcome, unless it fails.
+    /// Sends `batch` and delivers each part's outcome. On error, the caller must fail the remaining parts.
     async fn exchange<E: Env>(
         &self,
         env: &E,
@@ -261,7 +263,8 @@ impl Node {
                 let own_hint = hint_of(&answer);
                 return batch.deliver(answer.into_body(), own_hint).await;
             }
-            // A proxy may not pass the route, or not so long a body. Nothing has happened.
+            // A proxy may block the route or a body of this size. No part was executed, so each can be resent on its
+            // own.
             status @ 300..500 if !matches!(status, 401 | 408 | 429) => {
                 self.state().unbatched_until = env.now() + UNBATCHED_FOR;
                 batch.end(&Outcome::Alone);
@@ -272,30 +275,31 @@ impl Node {
         Ok(())
     }
 
-    /// Sends a request whose answer is a stream, on a connection of its own. Gives the head of that answer.
+    /// Sends a request with a streaming response on a new connection, and returns once the response headers arrive.
     pub async fn open_stream<E: Env>(&self, env: &E, request: Request<'_>) -> Result<Response<Incoming>, RequestError> {
         let mut connection = Connection::open(env, &self.address).await?;
         connection.send(request.method, request.path, request.headers, request.body).await
     }
 
-    /// Its `host:port`.
+    /// Returns the node's `host:port`.
     pub fn host(&self) -> &str {
         host_of(&self.address)
     }
 
-    /// Notes that it has refused or ended a stream.
+    /// Records that the node rejected or ended a watch stream, which lowers its rank.
     pub fn note_refusal(&self, now: Instant) {
         self.state().refused = Some(now);
     }
 
-    /// Notes that a request begins. Returns a connection for it, if one is kept.
+    /// Records the start of a request, and returns an idle connection for it if there is one.
     fn begin(&self, now: Instant) -> Option<Connection> {
         let mut state = self.state();
         state.silent_from.get_or_insert(now + SILENCE_MAX);
         state.take_idle(now)
     }
 
-    /// The other connections are dropped too: if they are just as dead, each would leave a write unknown.
+    /// Records a failed request, and ranks the node as silent. Also drops the idle connections: if they are dead too,
+    /// each would leave another write with an unknown outcome.
     pub fn note_failure(&self, now: Instant) {
         let mut state = self.state();
         state.silent_from = Some(state.silent_from.map_or(now, |from| from.min(now)));
@@ -308,12 +312,13 @@ impl Node {
 }
 
 impl State {
-    /// A connection that is kept, and still good.
+    /// Takes the most recently used idle connection that is still open, and drops expired ones.
     fn take_idle(&mut self, now: Instant) -> Option<Connection> {
         while self.idle.pop_front_if(|(used, _)| now.since(*used) >= IDLE_TIME_MAX).is_some() {}
         std::iter::from_fn(|| self.idle.pop_back()).map(|(_, connection)| connection).find(|kept| !kept.is_closed())
     }
 
+    /// Returns `connection` to the idle pool, and evicts the oldest one if the pool is full.
     fn keep(&mut self, now: Instant, connection: Connection) {
         if self.idle.len() == IDLE_MAX {
             self.idle.pop_front();

@@ -1,9 +1,9 @@
-//! The nodes of a client, and the order in which they are asked.
+//! The client's list of nodes, and the order in which it tries them.
 //!
-//! A request for a key goes first to the node that [leads it](super::leaders), if that node has just answered.
+//! A key request goes first to the node that [leads the key](super::leaders), if that node has responded recently.
 //!
-//! Invariant: a request that may change something goes to a further node only if it has not left
-//! (test `without_retries_a_write_is_sent_once_and_the_next_one_goes_elsewhere`).
+//! Invariant: a request that may modify data fails over to another node only if it was never sent (test
+//! `without_retries_a_write_is_sent_once_and_the_next_one_goes_elsewhere`).
 
 use std::{
     sync::{
@@ -23,17 +23,17 @@ use super::{
 };
 use crate::{env::Env, probe::probe, types::Instant};
 
-/// The nodes, in the order in which the program has named them.
+/// The nodes that a client sends requests to, in the order in which the application listed them.
 #[derive(Clone)]
 pub(super) struct Nodes<E: Env> {
     pub env: E,
-    /// The time for one node to take a connection and to answer.
+    /// Timeout for connecting to one node and receiving its response.
     pub timeout: Duration,
-    /// Whether it asks for hints, and follows them.
+    /// Whether the client requests route hints and follows them.
     pub follows_hints: bool,
-    /// Whether concurrent requests for keys share batches.
+    /// Whether concurrent key requests are combined into batches.
     pub gathers: bool,
-    /// The number of requests for keys so far, if the serving nodes take those in turn.
+    /// Counts key requests in order to rotate through the serving nodes. `None` unless round-robin is enabled.
     turn: Option<Arc<AtomicUsize>>,
     all: Vec<Arc<Node>>,
     leaders: Arc<Mutex<Leaders>>,
@@ -53,12 +53,13 @@ impl<E: Env> Nodes<E> {
         }
     }
 
-    /// The same nodes, which take the requests for keys in turn, instead of following hints.
+    /// Distributes key requests round-robin over the serving nodes, instead of following route hints.
     pub fn round_robin(self) -> Self {
         Nodes { follows_hints: false, turn: Some(Arc::default()), ..self }
     }
 
-    /// Asks each node at most once, until one answers or a request other than a read has left.
+    /// Sends `request` to one node after another until one responds, trying each at most once. A request other than a
+    /// read does not fail over once it may have been sent.
     pub async fn ask(&self, request: Request<'_>) -> Result<Answer, RequestError> {
         let mut last = RequestError::NotSent("no node is given".into());
         let mut nodes = self.in_order();
@@ -98,16 +99,18 @@ impl<E: Env> Nodes<E> {
         Err(last)
     }
 
-    /// The place among `nodes` of the leader of `key`, if a request may go there.
+    /// Returns the index in `nodes` of the cached leader of `key`, if that node is serving and has responded recently.
+    /// Otherwise starts readiness checks to find or refresh the leader.
     fn place_of_leader(&self, key: &[u8], nodes: &[&Arc<Node>]) -> Option<usize> {
         let (leader, now) = (self.leaders().of(key)?, self.env.now());
         let answered_as_leader = |node: &Node| node.named().filter(|(name, _)| *name == leader).map(|(_, at)| at);
-        // A node that has been unheard for longer may be paused and replaced. A write sent there would end as unknown,
-        // although any other node would serve it.
+        // A node that has not responded recently may be paused and no longer the leader. A write sent to it would have
+        // an unknown outcome, although any other node could serve it.
         let is_fresh = |node: &Node| answered_as_leader(node).is_some_and(|at| now.since(at) < SILENCE_MAX);
         let place = nodes.iter().position(|node| is_fresh(node) && node.rank(now) == Rank::Serving);
         if place.is_none() {
-            // A node with a new data folder has a new name, so any of them may be the leader.
+            // If no node is known by the leader's name, check them all: a node gets a new name with a new data
+            // directory, so any of them may be the leader.
             let is_known = nodes.iter().any(|node| answered_as_leader(node).is_some());
             for node in nodes.iter().skip(1).filter(|node| !is_known || answered_as_leader(node).is_some()) {
                 self.check(node, now);
@@ -120,7 +123,8 @@ impl<E: Env> Nodes<E> {
         self.leaders.lock().expect("no holder panics")
     }
 
-    /// The nodes by rank. Those that are passed over get a check, so that they can regain their places.
+    /// Returns the nodes, best rank first. Starts a readiness check on each demoted node, so that it can regain its
+    /// rank.
     pub fn in_order(&self) -> Vec<&Arc<Node>> {
         let now = self.env.now();
         let mut ranked: Vec<_> = self.all.iter().map(|node| (node.rank(now), node)).collect();
@@ -131,7 +135,8 @@ impl<E: Env> Nodes<E> {
         ranked.into_iter().map(|(_, node)| node).collect()
     }
 
-    /// Asks in the background whether `node` is ready, at most once in a time-out. No request of the program waits.
+    /// Sends a readiness check to `node` in the background, at most once per timeout period. No application request
+    /// waits for it.
     fn check(&self, node: &Arc<Node>, now: Instant) {
         if !node.begin_check(now, self.timeout) {
             return;

@@ -1,4 +1,4 @@
-//! The client for programs in Rust. It runs inside of a tokio runtime, and speaks the HTTP API:
+//! The Rust client for applications. It runs in a tokio runtime, and uses the HTTP API:
 //!
 //! ```no_run
 //! # use matrixkv_service as matrixkv;
@@ -22,8 +22,8 @@
 //! }
 //! ```
 //!
-//! Invariant: a write is sent again only if it has not left, or if it has an id for retries. Reads are repeated
-//! (workload `commands`).
+//! Invariant: a write is resent only if it was never sent, or if it has an id that makes retries safe. Reads are always
+//! safe to resend (workload `commands`).
 
 use std::{sync::Arc, time::Duration};
 
@@ -45,50 +45,54 @@ use crate::{
     wire::{Versioned, When},
 };
 
-/// A client of a cluster. It keeps its connections, and any number of tasks may use it at once. Clones share
-/// its connections and sessions.
+/// A client for a MatrixKV cluster. It pools its connections, and any number of tasks may use it concurrently. Clones
+/// share the connections and sessions.
 #[derive(Clone)]
 pub struct Client<E: Env = RealEnv> {
     pub(super) nodes: Nodes<E>,
     pub(super) retries: Option<Arc<Retries>>,
 }
 
-/// Rows of a scan.
+/// One page of scan results.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page {
-    /// Keys with their values, ascending by key; descending from [`Client::scan_reverse`].
+    /// The keys and their values, in ascending key order, or descending for [`Client::scan_reverse`].
     pub rows: Vec<(Bytes, Bytes)>,
-    /// The start of the next page, or its end in a reverse scan; `None` after the last key.
+    /// The start key of the next page, or its end key in a reverse scan. `None` if this is the last page.
     pub next: Option<Bytes>,
 }
 
 impl Client {
-    /// A client of the cluster to which these nodes belong (`host:port` or `http://host:port` of their HTTP
-    /// addresses). It asks the first one that serves, and leaves a node that has not answered for a second. Under load
-    /// it sends the requests for a key to the node that leads it, see [`Self::without_hints`].
+    /// Creates a client for the cluster that `nodes` belong to. Each is a node's HTTP address, as `host:port` or
+    /// `http://host:port`.
+    ///
+    /// The client uses the first node that is serving, and fails over when a node has not responded for a second. Under
+    /// load, it sends key requests directly to the key's leader, see [`Self::without_hints`].
     pub fn new<N: Into<String>>(nodes: impl IntoIterator<Item = N>) -> Client {
         Client::with_env(RealEnv::new(), nodes)
     }
 }
 
 impl<E: Env> Client<E> {
-    /// As [`Client::new`], in another world.
+    /// Creates a client like [`Client::new`] in the given environment, such as one with TLS or the simulator's.
     pub fn with_env<N: Into<String>>(env: E, nodes: impl IntoIterator<Item = N>) -> Client<E> {
         let bare = |node: String| node.trim_start_matches("http://").trim_end_matches('/').to_owned();
         Client { nodes: Nodes::new(env, nodes.into_iter().map(Into::into).map(bare)), retries: None }
     }
 
-    /// Waits this long for one node, instead of 8 seconds. It should be above the nodes' `[limits] request-deadline`,
-    /// or a write that a node would have refused ends as [`Failure::Unknown`].
+    /// Sets how long the client waits for one node. The default is 8 seconds. Keep it above the nodes'
+    /// `[limits] request-deadline`, or a write that a node would have rejected fails with [`Failure::Unknown`] instead.
     #[must_use]
     pub fn with_timeout(mut self, timeout: Duration) -> Self {
         self.nodes.timeout = timeout;
         self
     }
 
-    /// Sends each write in a client session, and repeats reads and writes that end as [`Failure::NotNow`] or
-    /// [`Failure::Unknown`]. No try begins later than `period` after the first, so it should be several time-outs. A
-    /// period above five minutes counts as five minutes, since a shard remembers a write for ten.
+    /// Enables retries of reads and writes that fail with [`Failure::NotNow`] or [`Failure::Unknown`]. Each write is
+    /// sent in a client session, so that a retry does not apply it twice.
+    ///
+    /// No attempt starts later than `period` after the first, so the period should span several timeouts. It is capped
+    /// at five minutes, because a shard remembers a write for only ten.
     ///
     /// A write fails with [`Failure::Invalid`] if the cluster is older than release 0.1.7.
     #[must_use]
@@ -97,23 +101,24 @@ impl<E: Env> Client<E> {
         self
     }
 
-    /// Asks the nodes only in the order of their list, for example to stay within one zone. By default the client
-    /// learns from answers which of its nodes leads a key, and saves a hop by asking that one.
+    /// Disables route hints, so that nodes are tried only in the order of the list, for example to stay within one
+    /// zone. By default the client learns from responses which node leads a key, and saves a hop by sending requests
+    /// there.
     #[must_use]
     pub fn without_hints(mut self) -> Self {
         self.nodes.follows_hints = false;
         self
     }
 
-    /// Sends each call as a request of its own, for example so that a proxy sees its key. By default concurrent gets,
-    /// sets and deletions for one node share a `POST /batch`.
+    /// Disables batching, so that each call is a separate HTTP request, for example to let a proxy see its key. By
+    /// default, concurrent gets, sets and deletes for the same node share a `POST /batch`.
     #[must_use]
     pub fn without_batches(mut self) -> Self {
         self.nodes.gathers = false;
         self
     }
 
-    /// The value of `key` with its version; `None` if the key is missing.
+    /// Returns the value and version of `key`, or `None` if the key does not exist.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Versioned>, Failure> {
         let path = key_path(key.as_ref());
         let answer = self.read(Request { key: Some(key.as_ref()), ..Request::get(&path) }).await?;
@@ -124,35 +129,37 @@ impl<E: Env> Client<E> {
         }
     }
 
-    /// Writes `value`, and removes the TTL that the key may have had.
+    /// Sets `key` to `value`, and clears any TTL that the key had.
     pub async fn set(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<(), Failure> {
         self.write("PUT", key.as_ref(), "", When::Always, value.as_ref()).await.map(drop)
     }
 
-    /// Writes `value` for a limited time.
+    /// Sets `key` to `value`, and makes it expire after `ttl`.
     pub async fn set_for(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: Duration) -> Result<(), Failure> {
         let query = format!("?ttl={}ms", ttl.as_millis());
         self.write("PUT", key.as_ref(), &query, When::Always, value.as_ref()).await.map(drop)
     }
 
-    /// Writes `value` if the condition holds. Whether it held.
+    /// Sets `key` to `value` if the condition `when` holds. Returns whether it held.
     pub async fn set_if(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, when: When) -> Result<bool, Failure> {
         self.write("PUT", key.as_ref(), "", when, value.as_ref()).await
     }
 
-    /// Removes `key`.
+    /// Deletes `key`.
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<(), Failure> {
         self.write("DELETE", key.as_ref(), "", When::Always, &[]).await.map(drop)
     }
 
-    /// Removes `key` if the condition holds. Whether it held.
+    /// Deletes `key` if the condition `when` holds. Returns whether it held.
     pub async fn delete_if(&self, key: impl AsRef<[u8]>, when: When) -> Result<bool, Failure> {
         self.write("DELETE", key.as_ref(), "", when, &[]).await
     }
 
-    /// Removes all `keys`, with one command for each of their shards. That is not atomic: after [`Failure::Unknown`]
-    /// some of them may be gone. Such a request is not repeated even [with retries](Self::with_retries), since a copy
-    /// would remove a key that was written after its removal. The program may call this again if it wants that.
+    /// Deletes all keys in a range, with one command per shard.
+    ///
+    /// The deletion is not atomic: after [`Failure::Unknown`], only some of the keys may be gone. That failure is not
+    /// retried even [with retries enabled](Self::with_retries), because a retry would also delete keys written since
+    /// the first attempt. The caller can repeat the call if that is acceptable.
     pub async fn delete_range(&self, keys: Keys) -> Result<(), Failure> {
         let body = keys.deletion();
         let request = Request { method: "POST", path: "/delete-range", headers: &[], body: &body, key: None };
@@ -165,7 +172,8 @@ impl<E: Env> Client<E> {
         self.retrying(try_once).await?
     }
 
-    /// As [`Self::delete_range`], for the keys that begin with `prefix`. An empty one is refused.
+    /// Deletes all keys that start with `prefix`, with the same guarantees as [`Self::delete_range`]. An empty prefix
+    /// is rejected.
     pub async fn delete_prefix(&self, prefix: impl AsRef<[u8]>) -> Result<(), Failure> {
         if prefix.as_ref().is_empty() {
             return Err(Failure::Invalid("an empty prefix would delete all keys; that takes Keys::all()".into()));
@@ -173,13 +181,14 @@ impl<E: Env> Client<E> {
         self.delete_range(Keys::prefix(prefix)).await
     }
 
-    /// Up to `rows_max` rows from the key `start` on. They show one moment, and the next page may show a later one.
+    /// Returns up to `rows_max` rows, starting at the key `start`. Each page is read at a single point in time, but the
+    /// next page may be read at a later one.
     pub async fn scan(&self, start: impl AsRef<[u8]>, rows_max: usize) -> Result<Page, Failure> {
         self.scan_page(start.as_ref(), b"", rows_max).await
     }
 
-    /// Up to `rows_max` rows of a range or a prefix, from its last key backwards. For the next page, `next` replaces the
-    /// end of `keys`. A page shows one moment.
+    /// Returns up to `rows_max` rows of a range or prefix, in descending key order. To get the next page, use `next` as
+    /// the end of `keys`. Each page is read at a single point in time.
     ///
     /// ```no_run
     /// # use matrixkv_service as matrixkv;
@@ -195,7 +204,7 @@ impl<E: Env> Client<E> {
         self.read_page(&format!("/scan?reverse=true&start-base64={start}&end-base64={end}&limit={rows_max}")).await
     }
 
-    /// As [`Self::scan`], before `end` unless that is empty.
+    /// Returns up to `rows_max` rows from `start` (inclusive) to `end` (exclusive). An empty `end` means unbounded.
     pub(super) async fn scan_page(&self, start: &[u8], end: &[u8], rows_max: usize) -> Result<Page, Failure> {
         let [start, end] = [start, end].map(|key| BASE64_STANDARD.encode(key));
         let [start, end] = [&start, &end].map(|key| utf8_percent_encode(key, NON_ALPHANUMERIC));
@@ -210,8 +219,8 @@ impl<E: Env> Client<E> {
         page(&answer.body).ok_or_else(|| Failure::NotNow("a scan got a reply of an unexpected type".into()))
     }
 
-    /// Sends a request to the first node that can be reached: for paths that have no function here. A `GET` or `HEAD`
-    /// without an answer goes on to the next node. [`Self::with_retries`] has no effect on it.
+    /// Sends a raw HTTP request to the first reachable node, for routes that have no method on this client. A `GET` or
+    /// `HEAD` that gets no response fails over to the next node. [`Self::with_retries`] does not apply.
     pub async fn request(
         &self,
         method: &str,
@@ -226,7 +235,8 @@ impl<E: Env> Client<E> {
         self.retrying(|| self.try_to_read(request)).await
     }
 
-    /// A read whose connection broke is repeated once, since there may be no other node.
+    /// Makes one read attempt. If the connection breaks before the timeout, the read is repeated once, since there may
+    /// be no other node to fail over to.
     async fn try_to_read(&self, request: Request<'_>) -> Result<Answer, Failure> {
         let timed_out = self.nodes.env.now() + self.nodes.timeout;
         let answer = match self.nodes.ask(request).await {
@@ -252,7 +262,7 @@ impl<E: Env> Client<E> {
         self.send_write(request, is_written).await
     }
 
-    /// Sends a write, with retries if they are on. `judge` reads the end of each try.
+    /// Sends a write, with retries if they are enabled. `judge` converts the response of each attempt into a result.
     pub(super) async fn send_write<T>(
         &self,
         request: Request<'_>,
@@ -264,6 +274,7 @@ impl<E: Env> Client<E> {
         }
     }
 
+    /// Calls `try_once`, and retries it if retries are enabled. Uses no session, so the call must be safe to repeat.
     pub(super) async fn retrying<T, F>(&self, try_once: impl Fn() -> F) -> Result<T, Failure>
     where
         F: Future<Output = Result<T, Failure>>,
@@ -275,7 +286,7 @@ impl<E: Env> Client<E> {
     }
 }
 
-/// Whether the condition of a write held.
+/// Converts the response to a write into whether its condition held.
 fn is_written(answer: Result<Answer, RequestError>) -> Result<bool, Failure> {
     match answer {
         Ok(Answer { status: 200, .. }) => Ok(true),
@@ -286,7 +297,7 @@ fn is_written(answer: Result<Answer, RequestError>) -> Result<bool, Failure> {
     }
 }
 
-/// An answer that says why a request was not done, or may not have been.
+/// Converts an error response into a [`Failure`], based on its status code.
 pub(crate) fn failure(answer: &Answer) -> Failure {
     let why = reason(answer.status, &answer.body);
     match answer.status {
@@ -298,7 +309,7 @@ pub(crate) fn failure(answer: &Answer) -> Failure {
     }
 }
 
-/// The page in an answer to `GET /scan`.
+/// Parses the body of a `GET /scan` response. Returns `None` if it is malformed.
 #[doc(hidden)]
 pub fn page(body: &[u8]) -> Option<Page> {
     let Scanned { rows, next, next_base64, .. } = serde_json::from_slice(body).ok()?;
@@ -308,7 +319,7 @@ pub fn page(body: &[u8]) -> Option<Page> {
     Some(Page { rows: rows.into_iter().map(row).collect::<Option<_>>()?, next })
 }
 
-/// The bytes of a field that may come in base64.
+/// Returns the bytes of a JSON field, preferring its base64 form over its text. Returns `None` for invalid base64.
 pub(super) fn exact(text: String, base64: Option<String>) -> Option<Bytes> {
     match base64 {
         Some(base64) => BASE64_STANDARD.decode(base64).ok().map(Bytes::from),

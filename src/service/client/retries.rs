@@ -1,11 +1,12 @@
-//! Repeats requests for a program that has asked for it. All copies of a write have one number in a session.
+//! Retries requests for clients that have retries enabled. All attempts of a write carry the same session and sequence
+//! number, so that the shard can deduplicate them.
 //!
 //! Invariants:
-//! - after a try that may have happened, a write ends as done or as [`Failure::Unknown`]
-//!   (test `the_outcome_of_a_retried_write_covers_all_its_tries`);
-//! - a write gets a new number only while none of its tries may have happened (asserted);
-//! - no copy is sent later than [`PERIOD_MAX`] after the first one, unless a [tool](super::tool) has a longer period
-//!   (test `no_period_comes_near_the_time_for_which_a_key_remembers`).
+//! - once an attempt may have taken effect, a write either succeeds or fails with [`Failure::Unknown`] (test
+//!   `the_outcome_of_a_retried_write_covers_all_its_tries`);
+//! - a write gets a new sequence number only while none of its attempts may have taken effect (asserted);
+//! - no retry is sent later than [`PERIOD_MAX`] after the first attempt, unless a [tool](super::tool) sets a longer
+//!   period (test `no_period_comes_near_the_time_for_which_a_key_remembers`).
 
 use std::{
     ops::RangeInclusive,
@@ -28,40 +29,41 @@ use crate::{
     wire::StaleNumber,
 };
 
-/// Half of the ten minutes for which a key remembers a write. The other half is for the way of the last copy.
+/// Maximum retry period: half of the ten minutes for which a shard remembers a write. The other half allows for the
+/// last attempt being delayed in transit.
 const PERIOD_MAX: Duration = Duration::from_secs(5 * 60);
 
-/// The pause after a try is doubled from the shortest to the longest.
+/// Initial delay between attempts. The delay doubles after each attempt, up to [`PAUSE_MAX`].
 pub(super) const PAUSE_MIN: Duration = Duration::from_millis(20);
 pub(super) const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// New numbers that a write tries at once, without a backoff.
+/// How many times a write with a stale sequence number is resent immediately with a new number, before it backs off.
 const RENUMBERINGS_MAX: u32 = 2;
 
-/// The retries of a client.
+/// A client's retry policy, with its sessions and retry counters.
 pub(super) struct Retries {
-    /// No try begins later than this after the first one.
+    /// How long after the first attempt a retry may still start.
     pub period: Duration,
-    /// The shortest and the longest pause between two tries.
+    /// The minimum and maximum backoff between attempts.
     pub pauses: RangeInclusive<Duration>,
     pub sessions: Sessions,
     rng: Mutex<Rng>,
     retried: Mutex<Retried>,
 }
 
-/// Counts of retries.
+/// Counters of retried requests, by the outcome of the preceding attempt.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Retried {
-    /// Retries after a try that did not happen.
+    /// Retries after an attempt that had no effect.
     pub after_refusal: u64,
-    /// Retries after a try with an unknown outcome.
+    /// Retries after an attempt with an unknown outcome.
     pub after_unknown: u64,
-    /// Writes that had no session, and were answered after a try with an unknown outcome. That try may still take
-    /// effect: at any time, or once the key has forgotten its `Idempotency-Key`.
+    /// Writes without a session that got a response after an attempt with an unknown outcome. Always zero, because
+    /// every retried write has a session.
     pub without_session: u64,
 }
 
-/// The state that the tries of one write share.
+/// The state shared by all attempts of one write.
 #[derive(Default)]
 struct OpenWrite<'a> {
     lease: Option<Lease<'a>>,
@@ -71,7 +73,7 @@ struct OpenWrite<'a> {
 impl OpenWrite<'_> {
     async fn send<E: Env>(&self, nodes: &Nodes<E>, request: Request<'_>, key: &str) -> Result<Answer, RequestError> {
         let mut headers = request.headers.to_vec();
-        // The key goes along with the session, in case a proxy drops the header that it does not know.
+        // Send an idempotency key as well as the session, in case a proxy drops the unfamiliar `Client-Session` header.
         headers.push(("idempotency-key", key));
         if let Some(lease) = &self.lease {
             headers.push(("client-session", &lease.header));
@@ -92,12 +94,13 @@ impl Retries {
         }
     }
 
-    /// The retries since the last call.
+    /// Returns the retry counters, and resets them to zero.
     pub fn take_retried(&self) -> Retried {
         std::mem::take(&mut self.retried())
     }
 
-    /// Sends a write until its outcome is known. `judge` reads the end of each try.
+    /// Sends a write in a session, and retries it until its outcome is known or the period expires. `judge` converts
+    /// the response of each attempt into a result.
     pub async fn write<E: Env, T>(
         &self,
         nodes: &Nodes<E>,
@@ -122,7 +125,7 @@ impl Retries {
                 }
                 renumbered += 1;
                 invariant!(!open.attempts.may_have_happened(), "a write that may have happened gets a new number");
-                // Freed first, so that the write stays in its session.
+                // Drop the old lease first, so that the new one reuses the same session.
                 open.lease = None;
                 open.lease = Some(self.sessions.lease(nodes.env.unix_time(), stale.next));
                 answer = open.send(nodes, request, &key).await;
@@ -134,14 +137,15 @@ impl Retries {
         self.run(&nodes.env, try_once).await
     }
 
-    /// Calls `try_once` until it succeeds, is refused for good, or the period is over.
+    /// Calls `try_once` until it succeeds, fails permanently, or the retry period expires.
     pub async fn run<E: Env, T, F>(&self, env: &E, try_once: impl Fn() -> F) -> Result<T, Failure>
     where
         F: Future<Output = Result<T, Failure>>,
     {
         let began = env.now();
         let began_by_wall = env.unix_time();
-        // The monotonic clock stands still while this machine is suspended, and the cluster forgets meanwhile.
+        // Check the wall clock too. The monotonic clock stops while this machine is suspended, but the cluster's record
+        // of the write still expires.
         let elapsed = || env.now().since(began).max(env.unix_time().saturating_sub(began_by_wall));
         let mut attempts = Attempts::default();
         let mut backoff = Backoff::new(*self.pauses.start(), *self.pauses.end());
@@ -171,7 +175,8 @@ impl Retries {
             } else {
                 self.retried().after_refusal += 1;
             }
-            // With a long time-out a copy could wait for its connection until the first try is forgotten.
+            // Bound the retry of a write that may have happened. With a long timeout, it could otherwise wait for a
+            // connection until the shard has forgotten the first attempt.
             result = match attempts.may_have_happened() {
                 true => within(env, PERIOD_MAX.max(self.period) - spent, try_once()).await.unwrap_or(Err(failure)),
                 false => try_once().await,
@@ -188,7 +193,7 @@ impl Retries {
     }
 }
 
-/// A name that no other write or client has.
+/// Returns a random name of 32 hex digits that is unique in practice, to identify a write, client or lock holder.
 pub(super) fn random_name(rng: &mut Rng) -> String {
     format!("{:016x}{:016x}", rng.id(), rng.id())
 }
@@ -200,7 +205,7 @@ fn stale_number(answer: &Answer) -> Option<StaleNumber> {
     Some(StaleNumber { next: Refused::of(answer)?.next_number? })
 }
 
-/// The refusal of a copy says nothing of the tries before it.
+/// Converts `failure` to [`Failure::Unknown`]. A rejected retry does not prove that the earlier attempts had no effect.
 fn unknown(failure: Failure) -> Failure {
     match failure {
         Failure::Unknown(_) => failure,

@@ -1,6 +1,6 @@
-//! The header `Route-Hint`, from which a client learns which node leads a key.
+//! The `Route-Hint` response header, from which a client learns which node leads a key.
 //!
-//! Nodes have opaque names in it. Their own addresses may not be those that the client can reach.
+//! Hints identify nodes by opaque names, because a node's own address may not be the one that the client can reach.
 
 use std::fmt;
 
@@ -9,37 +9,39 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::types::{ClusterId, KeyRange, StoreId};
 
-/// The header of a request that asks for a hint.
+/// The request header that asks for a route hint.
 pub(crate) const WANT_ROUTE_HINT: &str = "want-route-hint";
-/// The header of its answer.
+/// The response header that carries a route hint.
 pub(crate) const ROUTE_HINT: &str = "route-hint";
 
-/// Bytes of a boundary in a hint. nginx answers 502 if the headers of an answer exceed 4 KB.
+/// Maximum length of a range boundary in a hint, in bytes. nginx returns 502 if the response headers exceed 4 KB.
 pub(crate) const BOUNDARY_BYTES_MAX: usize = 256;
 
-/// A store of one cluster.
+/// The opaque name of a node in route hints: a hash of its cluster id and store id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct NodeName(u64);
 
 impl NodeName {
-    /// Two clusters may have the same store ids, and a client's list may have nodes of both.
+    /// Derives a node's name. The cluster id is included because a client's list may contain nodes of two clusters with
+    /// the same store ids.
     #[cfg_attr(not(feature = "server"), allow(dead_code))]
     pub fn new(cluster: ClusterId, store: StoreId) -> NodeName {
         NodeName(xxh3_64([cluster.0, store.0].map(u64::to_be_bytes).as_flattened()))
     }
 }
 
-/// The value of the header.
+/// The parsed value of a `Route-Hint` header.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RouteHint {
-    /// The node that has answered.
+    /// The node that sent the response.
     pub node: NodeName,
-    /// Keys around that of the request, if another node leads them.
+    /// A range that contains the request's key, and its leader. `None` unless another node is known to lead it.
     pub elsewhere: Option<(KeyRange, NodeName)>,
 }
 
 impl RouteHint {
-    /// `None` if the value is malformed. Later releases may add fields.
+    /// Parses the header's value, or returns `None` if it is malformed. Unknown fields are ignored, so that later
+    /// releases can add some.
     pub fn parse(value: &str) -> Option<RouteHint> {
         let field = |name: &str| value.split(';').find_map(|field| field.trim().strip_prefix(name)?.strip_prefix('='));
         let node = |name| Some(NodeName(u64::from_str_radix(field(name)?, 16).ok()?));

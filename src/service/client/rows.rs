@@ -1,4 +1,4 @@
-//! A scan of a range as a stream, which reads one page after the other.
+//! Range scans as streams of rows, which fetch one page at a time.
 
 use std::{
     pin::Pin,
@@ -17,18 +17,19 @@ use crate::{
     threshold::{Threshold, threshold},
 };
 
-/// Rows of one request.
+/// Number of rows requested per page.
 const PAGE_ROWS: Threshold<usize> = threshold!("client-page-rows", 1000);
-/// Rows of the first request of a reverse scan, whose caller mostly wants the newest few. Each later one has four times
-/// as many.
+/// Number of rows in the first page of a reverse scan, whose caller usually wants only the newest few. Each later page
+/// is four times as large, up to [`PAGE_ROWS`].
 const FIRST_REVERSE_ROWS: usize = 16;
 
-/// Keys with their values, in the order of their scan. Each page shows one moment, and the next one may show a later
-/// moment. As a [`Stream`] it ends after the last row, or behind a [`Failure`].
+/// A stream of the keys and values in a range, in scan order. Each page is read at a single point in time, but the next
+/// page may be read at a later one. The [`Stream`] ends after the last row, or after a [`Failure`].
 pub struct Rows(BoxStream<'static, Result<(Bytes, Bytes), Failure>>);
 
 impl<E: Env> Client<E> {
-    /// The rows of a range or a prefix, ascending. Nothing is read before the first row is asked for.
+    /// Returns a stream of the rows in a range or prefix, in ascending key order. Nothing is read until the stream is
+    /// polled.
     ///
     /// ```no_run
     /// # use matrixkv_service as matrixkv;
@@ -52,7 +53,7 @@ impl<E: Env> Client<E> {
         Rows(pages.try_flatten().fuse().boxed())
     }
 
-    /// As [`Self::rows`], from the last key backwards.
+    /// Returns a stream of rows like [`Self::rows`], but in descending key order.
     pub fn rows_reverse(&self, keys: Keys) -> Rows {
         let first = (self.clone(), Some(keys), FIRST_REVERSE_ROWS);
         let pages = stream::try_unfold(first, |(client, rest, rows_max)| async move {
@@ -67,7 +68,7 @@ impl<E: Env> Client<E> {
 }
 
 impl Rows {
-    /// The next key with its value; `None` after the last one, and after a failure.
+    /// Returns the next key and its value. Returns `None` after the last row, and on calls after a failure.
     pub async fn row(&mut self) -> Result<Option<(Bytes, Bytes)>, Failure> {
         self.0.try_next().await
     }

@@ -1,5 +1,5 @@
-//! The sessions of a client with retries. A session has one open write at a time, so each concurrent write leases its
-//! own. A slow write then holds back no acknowledgement of the others.
+//! The session pool of a client with retries. A session allows one write in flight at a time, so each concurrent write
+//! leases its own session. A slow write therefore never delays the acknowledgement of the others.
 
 use std::{
     sync::{Mutex, MutexGuard},
@@ -14,30 +14,34 @@ use super::{
 };
 use crate::{env::Env, invariant::invariant, types::ClusterVersion};
 
-/// All sessions of one client.
+/// The pool of all sessions of one client.
 pub(super) struct Sessions {
-    /// A random name. The name of a session adds its slot.
+    /// The client's random name. A session's name is this name followed by the session's slot number.
     client: String,
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
-    /// The version of the cluster, once a node has named one that this build supports. It never falls.
+    /// The cluster version, cached once a node has reported one that this build supports. A cluster's version never
+    /// decreases.
     version: Option<ClusterVersion>,
+    /// Number of sessions created so far.
     slots: usize,
-    /// The last one is leased first, so that the others expire when fewer writes run at once.
+    /// The slots of idle sessions. Reused in LIFO order, so that surplus sessions expire when concurrency drops.
     free_slots: Vec<usize>,
     last_number: u64,
-    /// Microseconds by which shards have demanded numbers ahead of this machine's clock.
+    /// Microseconds added to this machine's clock to derive sequence numbers. Raised when a shard rejects a number as
+    /// stale.
     ahead: u64,
 }
 
-/// A session with an open write. Dropping it frees the session, whose next number acknowledges this one.
+/// A session that is leased to one write. Dropping the lease frees the session, whose next write implicitly
+/// acknowledges this one.
 pub(super) struct Lease<'a> {
     sessions: &'a Sessions,
     slot: usize,
-    /// The value of `Client-Session`.
+    /// The value of the write's `Client-Session` header.
     pub header: String,
 }
 
@@ -46,8 +50,8 @@ impl Sessions {
         Sessions { client, state: Mutex::default() }
     }
 
-    /// The version of the cluster at the first call. It fails for a cluster that is too old for this build, which may
-    /// ignore the header of a session and apply each retry.
+    /// Returns the cluster version, fetched on the first call and then cached. Fails if the cluster is too old for this
+    /// build, because it might ignore the session header and apply every retry.
     pub async fn cluster_version<E: Env>(&self, nodes: &Nodes<E>) -> Result<ClusterVersion, Failure> {
         if let Some(version) = self.state().version {
             return Ok(version);
@@ -67,11 +71,11 @@ impl Sessions {
         Err(Failure::NotNow(last))
     }
 
-    /// Opens a write with a number of `at_least` or more.
+    /// Leases a session for one write, with a sequence number of `at_least` or higher.
     pub fn lease(&self, unix_time: Duration, at_least: u64) -> Lease<'_> {
         let mut state = self.state();
-        // A shard refuses the numbers that expired sessions have reached. Following the clock keeps new numbers above
-        // those, so a wrong clock costs only a refusal, from which this client learns the difference.
+        // A shard rejects numbers that expired sessions have already reached. Deriving numbers from the clock keeps
+        // them above those. A wrong clock costs only one rejection, from which the client learns the offset.
         let micros = unix_time.as_micros() as u64;
         state.ahead = state.ahead.max(at_least.saturating_sub(micros));
         state.last_number = micros.saturating_add(state.ahead).max(state.last_number.saturating_add(1));
@@ -85,16 +89,17 @@ impl Sessions {
     }
 }
 
-/// The version in an answer to `GET /version`. An error says that another node, or a later try, may know it.
+/// Parses the cluster version from a `GET /version` response. An error is transient: another node, or a retry, may
+/// succeed.
 pub fn version_in(answer: &Answer) -> Result<ClusterVersion, String> {
     let build: serde_json::Value = serde_json::from_slice(&answer.body).unwrap_or_default();
     match (answer.status, build["cluster-version"].as_u64()) {
         (408 | 429 | 500.., _) => Err(reason(answer.status, &answer.body)),
         (_, Some(0)) => Err("the node is not registered with Prophet yet".into()),
         (_, Some(version)) => Ok(ClusterVersion(version.try_into().unwrap_or(u16::MAX))),
-        // The first releases name their build, but no cluster version.
+        // The earliest releases report their wire version, but no cluster version.
         (200, None) if build["wire"].is_u64() => Ok(ClusterVersion::FIRST),
-        // A proxy may pass only some routes on.
+        // A proxy may not forward `/version`. Assume the oldest supported version.
         (_, None) => Ok(ClusterVersion::OLDEST),
     }
 }

@@ -1,11 +1,11 @@
-//! The client of our own tools: `ctl load`, `ctl restore` and `ctl bench`. It has the failover, retries and sessions
-//! of [`super::Client`], for any route.
+//! The client for the bundled tools `ctl load`, `ctl restore` and `ctl bench`. It offers the failover, retries and
+//! sessions of [`super::Client`] for arbitrary routes.
 //!
-//! A try without an answer may wait in a paused node, and arrive long after the tool has exited. Invariants:
-//! - once a write has an answer, none of its tries takes effect any more.
-//!   (test `no_write_of_a_load_or_a_bench_arrives_late`);
-//! - a command, which no session covers, is never sent again after a try that may have happened
-//!   (test `a_single_command_is_sent_once_and_reports_its_unknown_outcome`).
+//! An attempt that got no response may sit in a paused node, and arrive long after the tool has exited. Invariants:
+//! - once a write has a response, none of its attempts can take effect later (test
+//!   `no_write_of_a_load_or_a_bench_arrives_late`);
+//! - a command, which has no session, is never resent after an attempt that may have taken effect (test
+//!   `a_single_command_is_sent_once_and_reports_its_unknown_outcome`).
 
 use std::{sync::Mutex, time::Duration};
 
@@ -28,43 +28,47 @@ use crate::{
 
 pub use super::{request::Request, retries::Retried};
 
-/// The pause between the tries of a bench. A backoff would count as a part of each failover that it measures.
+/// Fixed delay between a benchmark's attempts. An exponential backoff would inflate the failover times that it
+/// measures.
 const BENCH_PAUSE: Duration = Duration::from_millis(2);
 
-/// A client of a cluster. Any number of tasks may use it at once.
+/// A cluster client for command-line tools, with failover and retries on any route. Any number of tasks may use it
+/// concurrently.
 pub struct Tool<E: Env> {
     nodes: Nodes<E>,
     retries: Retries,
 }
 
 impl<E: Env> Tool<E> {
-    /// A client that repeats each request for up to `timeout`.
+    /// Creates a client that retries each request for up to `timeout`.
     pub fn new(env: &E, addresses: &[String], timeout: Duration) -> Self {
         let mut retries = Retries::new(timeout, env.rng());
-        // The usual limit keeps retries within the memory of an `Idempotency-Key`. A session has no such limit.
+        // Bypass the usual cap, which keeps retries within the lifetime of an `Idempotency-Key`. A session has no such
+        // limit.
         retries.period = timeout;
-        // The keys of a load are sorted, so hints would leave all work on its requests to one leader at a time.
+        // Use round-robin instead of route hints. A bulk load has sorted keys, so hints would send all its requests to
+        // one leader at a time.
         Tool { nodes: Client::with_env(env.clone(), addresses).nodes.round_robin(), retries }
     }
 
-    /// As [`Self::new`], for a load whose latency is measured.
+    /// Creates a client for benchmarks, which retries after a short fixed delay instead of backing off.
     pub fn for_bench(env: &E, addresses: &[String], timeout: Duration) -> Self {
         let mut tool = Tool::new(env, addresses, timeout);
         tool.retries.pauses = BENCH_PAUSE..=BENCH_PAUSE;
         tool
     }
 
-    /// Its world.
+    /// Returns the client's environment.
     pub fn env(&self) -> &E {
         &self.nodes.env
     }
 
-    /// Fails if no node answers. Such nodes are not waited for, since their addresses may be wrong.
+    /// Checks that at least one node responds. Does not retry, because the addresses may simply be wrong.
     pub async fn reach(&self) -> Result<(), RequestError> {
         self.nodes.ask(Request::get("/health")).await.map(drop)
     }
 
-    /// Repeats a request that changes nothing, until it is done or refused for good.
+    /// Sends a read-only request, and retries it until it succeeds or fails permanently.
     pub async fn read(&self, request: Request<'_>) -> Result<Answer, Failure> {
         buggify!(E, Backups, "tool-read-late");
         let try_once = || async {
@@ -73,27 +77,29 @@ impl<E: Env> Tool<E> {
         self.retries.run(self.env(), try_once).await
     }
 
-    /// The version of the cluster. It fails if that is too old for this build.
+    /// Returns the cluster version. Fails if it is too old for this build.
     pub async fn cluster_version(&self) -> Result<ClusterVersion, Failure> {
         self.retries.sessions.cluster_version(&self.nodes).await
     }
 
-    /// Sends a request that the tool can do without. It is not repeated.
+    /// Sends a best-effort request, without retries.
     pub async fn try_once(&self, request: Request<'_>) -> Result<Answer, RequestError> {
         self.nodes.ask(request).await
     }
 
-    /// The JSON of a `GET` that must succeed.
+    /// Sends a `GET` with retries, and parses the JSON response. Any status other than 200 is an error.
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, String> {
         parse(&self.read(Request::get(path)).await.map_err(|failure| failure.to_string())?)
     }
 
-    /// Repeats a write of one key in a session, until it is done or refused for good. The answer covers all tries.
+    /// Sends a single-key write in a session, and retries it until it succeeds or fails permanently. The response
+    /// accounts for all attempts.
     pub async fn write(&self, request: Request<'_>) -> Result<Answer, Failure> {
         buggify!(E, Backups, "tool-write-late");
         let attempts = Mutex::new(Attempts::default());
         let judge = |answer| match final_answer(answer) {
-            // Only a shard's verdict is remembered in the session. Any other refusal leaves the earlier try open.
+            // The session records only results that a shard decided (200 or 412). After any other status, the earlier
+            // attempt may still take effect.
             Ok(refusal) if lock(&attempts).may_have_happened() && !matches!(refusal.status, 200 | 412) => {
                 Err(failure(&refusal))
             }
@@ -108,7 +114,7 @@ impl<E: Env> Tool<E> {
         self.retries.write(&self.nodes, request, judge).await
     }
 
-    /// Sends a command that cannot carry a session. It is repeated only while it has certainly not happened.
+    /// Sends a `POST` that cannot use a session. It is retried only after attempts that certainly had no effect.
     pub async fn command(&self, path: &str, body: &[u8]) -> Result<Answer, Failure> {
         let request = Request { method: "POST", body, ..Request::get(path) };
         planted!(RestoreWithoutSession, return self.read(request).await);
@@ -121,16 +127,16 @@ impl<E: Env> Tool<E> {
         self.retries.run(self.env(), try_once).await?
     }
 
-    /// The retries since the last call.
+    /// Returns the retry counters, and resets them to zero.
     pub fn take_retried(&self) -> Retried {
         self.retries.take_retried()
     }
 }
 
-/// The answer, unless another try may get a better one.
+/// Returns the response if it is final, or a [`Failure`] if a retry may do better.
 fn final_answer(answer: Result<Answer, RequestError>) -> Result<Answer, Failure> {
     match answer {
-        // With 408 a long value has not arrived in time, beside the others.
+        // 408 is retryable: a large value may have arrived too slowly only because of the other requests in flight.
         Ok(answer @ Answer { status: 408 | 502..=504, .. }) => Err(failure(&answer)),
         Ok(answer) => Ok(answer),
         Err(error @ RequestError::NotSent(_)) => Err(Failure::NotNow(error.to_string())),
@@ -138,7 +144,7 @@ fn final_answer(answer: Result<Answer, RequestError>) -> Result<Answer, Failure>
     }
 }
 
-/// The JSON of an answer with status 200; otherwise the reason of the node.
+/// Parses the JSON body of a 200 response. For any other status, returns the node's error message.
 pub fn parse<T: DeserializeOwned>(Answer { status, body, .. }: &Answer) -> Result<T, String> {
     if *status != 200 {
         return Err(reason(*status, body));

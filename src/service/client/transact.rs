@@ -1,7 +1,7 @@
-//! Transactions as closures. The client notes the versions that a closure reads, keeps its writes, and sends both as
-//! one [`Txn`]. If a version has changed meanwhile, the closure runs again.
+//! Optimistic transactions written as closures. The client records the versions that a closure reads, buffers its
+//! writes, and sends both as one [`Txn`]. If a version has changed in the meantime, the closure runs again.
 //!
-//! Invariant: a result or an error of the closure is returned only if all that it has read was there at one moment
+//! Invariant: the closure's result or error is returned only if all its reads were valid at a single point in time
 //! (test `a_closure_returns_nothing_that_it_has_made_of_two_moments`).
 
 use std::{
@@ -22,28 +22,30 @@ use crate::{
     wire::{Versioned, When},
 };
 
-/// The pause after a conflict is random, below a limit that is doubled from the shortest to the longest.
+/// Initial upper bound of the random backoff after a conflict. The bound doubles with each conflict, up to
+/// [`PAUSE_MAX`].
 const PAUSE_MIN: Duration = Duration::from_millis(2);
 const PAUSE_MAX: Duration = Duration::from_secs(4);
 
-/// The closure does not run again later than this after its first run.
+/// How long after its first run a transaction's closure is still rerun on conflicts.
 const CONFLICTS_PERIOD: Duration = Duration::from_secs(60);
 
-/// The keys as one run of the closure of [`Client::transact`] sees them.
+/// The handle through which the closure of [`Client::transact`] reads and writes keys during one run.
 pub struct Transaction<'a, E: Env = RealEnv> {
     client: &'a Client<E>,
     notes: Arc<Mutex<Notes>>,
 }
 
+/// The read set and the buffered writes of one run of a transaction's closure.
 #[derive(Default)]
 struct Notes {
     reads: BTreeMap<Vec<u8>, Option<Versioned>>,
-    /// The value of each written key, unless it is removed, and the step that writes it.
+    /// For each written key, its new value (`None` for a delete) and the step that performs the write.
     writes: BTreeMap<Vec<u8>, (Option<Bytes>, Step)>,
 }
 
 impl<E: Env> Transaction<'_, E> {
-    /// The value of `key`, with the writes of this transaction; `None` if the key is missing.
+    /// Returns the value of `key`, including this transaction's own writes, or `None` if the key does not exist.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>, Failure> {
         let key = key.as_ref();
         if let Some(known) = lock(&self.notes).known(key) {
@@ -51,22 +53,23 @@ impl<E: Env> Transaction<'_, E> {
         }
         let found = self.client.get(key).await?;
         let mut notes = lock(&self.notes);
-        // Of two gets at once, only the first one's version is checked, so both give its value.
+        // If two gets of a key race, the commit validates only the first recorded version, so both must return that
+        // value.
         notes.reads.entry(key.to_vec()).or_insert(found);
         Ok(notes.known(key).flatten())
     }
 
-    /// Writes `value` at the commit, and removes the TTL that the key may have had.
+    /// Sets `key` to `value` at commit, and clears any TTL that the key had.
     pub fn set(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
         self.write(key.as_ref(), Some(value.as_ref()), Step::set(&key, &value));
     }
 
-    /// Writes `value` at the commit, for a limited time.
+    /// Sets `key` to `value` at commit, and makes it expire after `ttl`.
     pub fn set_for(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: Duration) {
         self.write(key.as_ref(), Some(value.as_ref()), Step::set(&key, &value).with_lifetime(ttl));
     }
 
-    /// Removes `key` at the commit.
+    /// Deletes `key` at commit.
     pub fn delete(&self, key: impl AsRef<[u8]>) {
         self.write(key.as_ref(), None, Step::delete(&key));
     }
@@ -77,13 +80,15 @@ impl<E: Env> Transaction<'_, E> {
 }
 
 impl Notes {
-    /// The content of a key that was written or read.
+    /// Returns the value of a key that this run has already written or read. `Some(None)` means that the key does not
+    /// exist.
     fn known(&self, key: &[u8]) -> Option<Option<Bytes>> {
         let read = || self.reads.get(key).map(|found| found.as_ref().map(|found| found.value.clone()));
         self.writes.get(key).map(|(value, _)| value.clone()).or_else(read)
     }
 
-    /// The transaction that checks the reads and does the writes. `None` for a single read, which is of one moment.
+    /// Builds the transaction that validates the reads and applies the writes. Returns `None` if there are no writes
+    /// and at most one read, which is atomic by itself.
     fn into_txn(self) -> Option<Txn> {
         if self.writes.is_empty() && self.reads.len() <= 1 {
             return None;
@@ -99,11 +104,11 @@ fn lock(notes: &Mutex<Notes>) -> MutexGuard<'_, Notes> {
 }
 
 impl<E: Env> Client<E> {
-    /// Runs `body` as a strictly serializable transaction. Its writes take effect together after it has returned `Ok`,
-    /// and only if no key that it has read was written meanwhile. Otherwise it runs again after a pause, so it should
-    /// have no other effects. After a minute of conflicts the result is [`Failure::NotNow`].
+    /// Runs `body` as a strictly serializable transaction. Its writes take effect atomically after it returns `Ok`,
+    /// provided that no key it read has been written since. On a conflict, `body` runs again after a backoff, so it
+    /// should have no other side effects. After a minute of conflicts, the call fails with [`Failure::NotNow`].
     ///
-    /// A run may read keys of different moments. Its result, or its error, is then dropped.
+    /// A run may see an inconsistent mix of values. The result or error of such a run is discarded.
     ///
     /// ```no_run
     /// # use matrixkv_service as matrixkv;
@@ -143,7 +148,8 @@ impl<E: Env> Client<E> {
                 let why = format!("other clients have written the keys of each try for {CONFLICTS_PERIOD:?}");
                 return Err(Failure::NotNow(why).into());
             }
-            // A commit waits in line behind those of its rivals. After a shorter pause they would all meet there again.
+            // Back off for longer than the commit took. Commits on the same keys queue behind each other, so after a
+            // shorter delay the same transactions would conflict again.
             let pause = backoff.grow_past(env.now().since(sent));
             env.sleep(rng.duration(Duration::ZERO, pause)).await;
         }

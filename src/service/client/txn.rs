@@ -1,4 +1,4 @@
-//! A transaction that is sent as one request: conditions, and the steps of two branches.
+//! Transactions that are sent as a single request: a list of conditions, and the steps for each of two branches.
 
 use std::time::Duration;
 
@@ -17,7 +17,8 @@ use crate::{
     wire::When,
 };
 
-/// Conditions and steps on up to 1,024 keys, for [`Client::txn`]. They take effect at one moment, wholly or not at all.
+/// A conditional transaction on up to 1,024 keys, for [`Client::txn`]. Its conditions and steps are executed
+/// atomically.
 ///
 /// ```
 /// # use matrixkv_service as matrixkv;
@@ -33,7 +34,7 @@ use crate::{
 #[must_use]
 pub struct Txn(txn::Transaction);
 
-/// A step of a [`Txn`]. It sees the writes of the steps before it.
+/// One operation in a [`Txn`]. A step sees the writes of the steps before it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
 pub struct Step(txn::Step);
@@ -42,10 +43,11 @@ pub struct Step(txn::Step);
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TxnResult {
-    /// Whether all conditions held.
+    /// Whether all conditions held, so that the `then` branch ran.
     pub is_then: bool,
-    /// One for each step of that branch. `None` if a try without an answer has done them, and the cluster has not
-    /// kept its results, for example because they had more than 16 KB. See [`Client::with_retries`].
+    /// The result of each step of the branch that ran. `None` if an earlier attempt whose response was lost ran the
+    /// steps, and the cluster did not keep the results, for example because they exceeded 16 KB. See
+    /// [`Client::with_retries`].
     pub results: Option<Vec<StepResult>>,
 }
 
@@ -53,25 +55,25 @@ pub struct TxnResult {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StepResult {
-    /// Whether the key was there before the step; for a copy, whether its source was.
+    /// Whether the key existed before the step. For a copy, whether the source key existed.
     pub found: bool,
-    /// The version of the key after the step, if it is there.
+    /// The key's version after the step, if the key exists.
     pub version: Option<u64>,
-    /// The value that a get has found.
+    /// The value that a get step read.
     pub value: Option<Bytes>,
-    /// The rest of the TTL that a get has found.
+    /// The remaining TTL that a get step read.
     pub lifetime: Option<Duration>,
     /// The sum after [`Step::add`], or the length of the value after [`Step::append`].
     pub number: Option<i64>,
 }
 
 impl Txn {
-    /// A transaction without conditions or steps.
+    /// Creates a transaction without conditions or steps.
     pub fn new() -> Txn {
         Txn::default()
     }
 
-    /// Adds a condition on the presence or the version of `key`.
+    /// Adds a condition on the existence or the version of `key`.
     pub fn when(self, key: impl AsRef<[u8]>, when: When) -> Txn {
         let (exists, version) = match when {
             When::Always => return self,
@@ -81,19 +83,19 @@ impl Txn {
         self.with_condition(key.as_ref(), Condition { exists, version, ..Condition::default() })
     }
 
-    /// Adds the condition that `key` has this value.
+    /// Adds the condition that `key` has exactly `value`.
     pub fn when_value(self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Txn {
         let (value, value_base64) = forms(value.as_ref());
         self.with_condition(key.as_ref(), Condition { value, value_base64, ..Condition::default() })
     }
 
-    /// Adds a step for the case that all conditions hold.
+    /// Adds a step that runs if all conditions hold.
     pub fn then(mut self, step: Step) -> Txn {
         self.0.then.push(step.0);
         self
     }
 
-    /// Adds a step for the case that a condition does not hold.
+    /// Adds a step that runs if any condition fails.
     pub fn otherwise(mut self, step: Step) -> Txn {
         self.0.otherwise.push(step.0);
         self
@@ -105,7 +107,7 @@ impl Txn {
         self
     }
 
-    /// The body of its request.
+    /// Returns the JSON body for `POST /txn`.
     pub(crate) fn body(&self) -> Vec<u8> {
         serde_json::to_vec(&self.0).expect("a transaction is JSON")
     }
@@ -121,38 +123,39 @@ impl Step {
         Step::new(StepKind::Get, key.as_ref())
     }
 
-    /// Writes `value`, and removes the TTL that the key may have had.
+    /// Sets `key` to `value`, and clears any TTL that the key had.
     pub fn set(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Step {
         Step::new(StepKind::Set, key.as_ref()).with_value(value.as_ref())
     }
 
-    /// Removes `key`.
+    /// Deletes `key`.
     pub fn delete(key: impl AsRef<[u8]>) -> Step {
         Step::new(StepKind::Delete, key.as_ref())
     }
 
-    /// Adds `by` to the value, which must be a decimal integer. A missing key counts as zero.
+    /// Adds `by` to the value of `key`, which must be a decimal integer. A missing key counts as zero.
     pub fn add(key: impl AsRef<[u8]>, by: i64) -> Step {
         Step(txn::Step { by: Some(by), ..Step::new(StepKind::Add, key.as_ref()).0 })
     }
 
-    /// Adds `tail` at the end of the value. A missing key counts as empty.
+    /// Appends `tail` to the value of `key`. A missing key counts as empty.
     pub fn append(key: impl AsRef<[u8]>, tail: impl AsRef<[u8]>) -> Step {
         Step::new(StepKind::Append, key.as_ref()).with_value(tail.as_ref())
     }
 
-    /// Gives `key` a TTL, or none, if it is there.
+    /// Sets the TTL of `key`, or clears it if `ttl` is `None`. Does nothing if the key does not exist.
     pub fn expire(key: impl AsRef<[u8]>, ttl: Option<Duration>) -> Step {
         Step::new(StepKind::Expire, key.as_ref()).with_ttl(ttl)
     }
 
-    /// Gives `to` the value and the TTL of `from`, if that is there.
+    /// Copies the value and TTL of `from` to `to`, if `from` exists.
     pub fn copy(from: impl AsRef<[u8]>, to: impl AsRef<[u8]>) -> Step {
         let (from, from_base64) = forms(from.as_ref());
         Step(txn::Step { from, from_base64, ..Step::new(StepKind::Copy, to.as_ref()).0 })
     }
 
-    /// Lets a set, an add or an append give its key this TTL. Other steps are refused with it.
+    /// Makes a set, add or append step also set its key's TTL. The server rejects a get, delete or copy step that has
+    /// one.
     pub fn with_lifetime(self, ttl: Duration) -> Step {
         self.with_ttl(Some(ttl))
     }
@@ -168,14 +171,14 @@ impl Step {
     }
 
     fn with_ttl(self, ttl: Option<Duration>) -> Step {
-        // A node cannot parse the longest TTLs as milliseconds alone.
+        // Send seconds and milliseconds separately, because a node cannot parse the longest TTLs as milliseconds alone.
         let ttl = ttl.map_or("none".into(), |time| format!("{}s{}ms", time.as_secs(), time.subsec_millis()));
         Step(txn::Step { ttl: Some(ttl), ..self.0 })
     }
 }
 
 impl<E: Env> Client<E> {
-    /// Sends one transaction. It waits for other transactions on its keys, so contention does not make it fail.
+    /// Executes a transaction. It waits for other transactions on the same keys, so contention does not make it fail.
     pub async fn txn(&self, txn: &Txn) -> Result<TxnResult, Failure> {
         let body = txn.body();
         let request = Request { method: "POST", path: "/txn", headers: &[], body: &body, key: None };
@@ -202,7 +205,8 @@ fn transacted(answer: Result<Answer, RequestError>) -> Result<TxnResult, Failure
     }
 }
 
-/// The bytes as text, or else in base64. The escape of a control character would take six bytes.
+/// Encodes `bytes` for either a text field or a base64 field. Text with control characters also uses base64, because
+/// each JSON escape would take six bytes.
 fn forms(bytes: &[u8]) -> (Option<String>, Option<String>) {
     match str::from_utf8(bytes) {
         Ok(text) if !text.contains(char::is_control) => (Some(text.to_owned()), None),
@@ -210,7 +214,7 @@ fn forms(bytes: &[u8]) -> (Option<String>, Option<String>) {
     }
 }
 
-/// The result in an answer to `POST /txn`.
+/// Parses the body of a `POST /txn` response. Returns `None` if it is malformed.
 #[doc(hidden)]
 pub fn txn_result(body: &[u8]) -> Option<TxnResult> {
     let Transacted { branch, results, .. } = serde_json::from_slice(body).ok()?;

@@ -1,7 +1,7 @@
-//! A watch that goes on at another node when its own one fails.
+//! Client-side watches, which resume on another node when their current node fails.
 //!
-//! Invariant: the position is that behind the last event which the program has taken. Events that were received and
-//! not taken are dropped with their connection, and come again (check W).
+//! Invariant: a watch's position is right after the last event that the application has consumed. Events that were
+//! received but not consumed are dropped with their connection, and are delivered again (check W).
 
 use std::{
     pin::Pin,
@@ -36,15 +36,17 @@ use crate::{
     types::{Instant, Rng},
 };
 
-/// A node sends an event at least so often. Half of the client's time-out later it counts as lost.
+/// The longest interval between two events from a healthy node. A stream counts as broken after this interval plus half
+/// of the client's timeout.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
 
-/// The beginning of a watch.
+/// Where a watch starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Start {
-    /// It has every change that is sent after [`Client::watch`] has returned.
+    /// Delivers every change whose write is sent after [`Client::watch`] has returned.
     Now,
-    /// It has the present keys first, then [`Event::Listed`], and each later change of a key behind its row.
+    /// Delivers the existing keys first, and then [`Event::Listed`]. Each later change to a key is delivered after that
+    /// key's listed row.
     List,
 }
 
@@ -52,39 +54,40 @@ pub enum Start {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Event {
-    /// A key has got a value or another TTL, or the list has found it.
+    /// A key was set, its TTL changed, or it was found by the initial listing.
     Put {
-        /// The key.
+        /// The key that was set or listed.
         key: Bytes,
-        /// Its value.
+        /// The key's value.
         value: Bytes,
         /// The version of the value.
         version: u64,
-        /// The time that the key had left then, if it has a TTL.
+        /// The key's remaining TTL at the time of the event, if it has one.
         lifetime: Option<Duration>,
-        /// Whether it is a row of a list.
+        /// Whether the event comes from a listing instead of a change.
         is_listed: bool,
     },
-    /// A client has deleted this key.
+    /// A client deleted this key.
     Delete(Bytes),
-    /// The TTL of this key is over.
+    /// This key's TTL expired.
     Expire(Bytes),
-    /// All these keys are deleted.
+    /// All keys in this range were deleted.
     DeleteRange(Keys),
-    /// The list is complete.
+    /// The listing of existing keys is complete.
     Listed,
-    /// Changes of these keys are lost, so the program must drop what it knows of them. A watch with [`Start::List`]
-    /// lists them again, and another one goes on from now.
+    /// Changes in this range were missed, so the application must discard what it has cached for it. A watch with
+    /// [`Start::List`] lists the range again. Any other watch continues from the current state.
     ReadAgain(Keys),
-    /// The node lives, and the token may have advanced. A program that keeps its token should take it now too.
+    /// A keep-alive from the node. The token may have advanced, so an application that saves its token should do so on
+    /// this event too.
     Position,
-    /// No node serves the watch, or a shard cannot be reached, for this reason. The watch goes on without a gap when
-    /// it can.
+    /// No node can serve the watch, or a shard is unreachable, for the given reason. The watch resumes without a gap as
+    /// soon as it can.
     Interrupted(String),
 }
 
 impl Event {
-    /// The name of the event in the HTTP API, and its keys and values with the names of their fields.
+    /// Returns the event's name in the HTTP API, and its keys and values with their field names.
     #[doc(hidden)]
     pub fn parts(&self) -> (&'static str, Vec<(&'static str, &[u8])>) {
         match self {
@@ -99,8 +102,9 @@ impl Event {
     }
 }
 
-/// The changes of some keys, each once and in order for its key. As a [`Stream`] it ends only behind a [`Failure`], by
-/// which the cluster refuses it for good. Dropping it closes its connection.
+/// A stream of the changes to a range of keys. Each change is delivered once, and changes to the same key are in order.
+/// The [`Stream`] ends only after a [`Failure`], which means that the cluster has rejected the watch permanently.
+/// Dropping the watch closes its connection.
 ///
 /// ```no_run
 /// # use matrixkv_service as matrixkv;
@@ -125,14 +129,15 @@ pub struct Watch {
 }
 
 impl<E: Env> Client<E> {
-    /// Watches `keys`. This fails as a read does. From then on the watch resumes by itself, without a time limit.
+    /// Starts watching `keys`. The call can fail in the same ways as a read. Once started, the watch reconnects
+    /// automatically, with no time limit.
     pub async fn watch(&self, keys: Keys, start: Start) -> Result<Watch, Failure> {
         let [start_base64, end_base64] = [keys.start, keys.end].map(|key| Some(BASE64_STANDARD.encode(key)));
         let list = Some(start == Start::List);
         self.begin_watch(api::Watch { start_base64, end_base64, list, ..api::Watch::default() }).await
     }
 
-    /// Goes on with a watch behind its [`Watch::token`], which has the keys too.
+    /// Resumes a watch from a token returned by [`Watch::token`]. The token also encodes the watched keys.
     pub async fn resume_watch(&self, token: &str) -> Result<Watch, Failure> {
         self.begin_watch(api::Watch { token: Some(token.to_owned()), ..api::Watch::default() }).await
     }
@@ -158,17 +163,18 @@ impl<E: Env> Client<E> {
 }
 
 impl Watch {
-    /// The next event. If the future is dropped, as in a `select!`, no event is lost.
+    /// Returns the next event. Cancel safe: if the future is dropped, as in a `select!`, no event is lost.
     pub async fn event(&mut self) -> Result<Event, Failure> {
         self.next().await.unwrap_or_else(|| Err(Failure::Invalid("the watch has failed before".into())))
     }
 
-    /// The position behind the last event, for [`Client::resume_watch`]. Its length grows with the number of shards.
+    /// Returns a token for the position after the last event, for use with [`Client::resume_watch`]. Its length grows
+    /// with the number of shards.
     pub fn token(&self) -> String {
         lock(&self.position).token().expect("the first event has a token")
     }
 
-    /// As [`Self::token`], if it is short enough to be taken after each event.
+    /// Returns the token like [`Self::token`], but only if it is short enough to encode after every event.
     #[doc(hidden)]
     pub fn short_token(&self) -> Option<String> {
         lock(&self.position).content().filter(|token| token.is_short()).map(api::Token::encode)
@@ -187,19 +193,19 @@ fn lock(position: &Mutex<Position>) -> MutexGuard<'_, Position> {
     position.lock().expect("no holder panics")
 }
 
-/// Takes the events of one node after the other.
+/// Reads a watch's events from one node at a time, and fails over when the stream breaks.
 struct Follower<E: Env> {
     nodes: Nodes<E>,
     position: Arc<Mutex<Position>>,
     source: Option<Source>,
-    /// The pause before the nodes are asked again.
+    /// The backoff between attempts to reconnect.
     backoff: Backoff,
     rng: Rng,
 }
 
 impl<E: Env> Follower<E> {
     async fn next_event(&mut self) -> Result<Event, Failure> {
-        // The program has heard of the interruption if the last call has left no source.
+        // If the previous call left no open stream, it has already reported the interruption to the application.
         let mut is_reported = self.source.is_none();
         loop {
             if let Some(event) = self.read().await? {
@@ -214,12 +220,13 @@ impl<E: Env> Follower<E> {
         }
     }
 
-    /// The next event of the present node; `None` if the watch needs another one.
+    /// Reads the next event from the current node. Returns `None` if the watch must reconnect.
     async fn read(&mut self) -> Result<Option<Event>, Failure> {
         let Some(mut source) = self.source.take() else { return Ok(None) };
         let env = &self.nodes.env;
         let message = source.message(env, KEEP_ALIVE + self.nodes.timeout / 2).await;
-        // Streams that break at once must not be opened again at full speed.
+        // Reset the backoff only once a stream has lasted a while, so that streams which break immediately are not
+        // reopened in a tight loop.
         if env.now().since(source.opened) > PAUSE_MAX {
             self.backoff.reset();
         }
@@ -251,7 +258,7 @@ impl<E: Env> Follower<E> {
     }
 }
 
-/// The stream of one node.
+/// An open stream of watch events from one node.
 struct Source {
     node: Arc<Node>,
     body: Incoming,
@@ -260,7 +267,8 @@ struct Source {
 }
 
 impl Source {
-    /// Asks each node at most once, until one sends its first position or refuses for good.
+    /// Opens a watch stream, trying each node at most once. Stops at the first node that sends a starting position or
+    /// rejects the watch permanently.
     async fn open<E: Env>(nodes: &Nodes<E>, request: &api::Watch) -> Result<(Source, Position), Failure> {
         let Nodes { env, timeout, .. } = nodes;
         let body = serde_json::to_vec(request).expect("the types of the API are JSON");
@@ -287,7 +295,8 @@ impl Source {
         Err(last)
     }
 
-    /// The inner error is an answer of the node.
+    /// Opens a watch stream on `node`. The outer error is a transport failure, and the inner one is a rejection by the
+    /// node.
     async fn open_at<E: Env>(
         env: &E,
         node: &Arc<Node>,
@@ -311,7 +320,7 @@ impl Source {
         })
     }
 
-    /// The next message, unless the stream breaks or is silent for `patience`.
+    /// Returns the next message. Fails if the stream breaks, or if no data arrives for `patience`.
     async fn message<E: Env>(&mut self, env: &E, patience: Duration) -> Result<Message, String> {
         loop {
             if let Some(message) = self.parser.next_message()? {
@@ -324,7 +333,8 @@ impl Source {
     }
 }
 
-/// A watch changes nothing, so no outcome is unknown. Another node may have a free place.
+/// Converts the error response to a watch request. 429 and 5xx are retryable: a watch changes nothing, so its outcome
+/// is never unknown, and another node may have capacity.
 fn refusal(answer: &Answer) -> Failure {
     match answer.status {
         429 | 500.. => Failure::NotNow(reason(answer.status, &answer.body)),
@@ -333,7 +343,8 @@ fn refusal(answer: &Answer) -> Failure {
 }
 
 impl Event {
-    /// The error is the reason with which the node ends its stream.
+    /// Converts an event of the HTTP API. An `error` event, with which the node ends the stream, becomes `Err` with its
+    /// code and message.
     fn of(event: api::Event) -> Result<Event, (Code, String)> {
         Ok(match event {
             api::Event::Put { key, value, version, ttl_ms, listed } => {
