@@ -1,6 +1,7 @@
-//! Issues the ids of this node's tries, and remembers those that have not ended.
+//! Issues the ids of this node's transaction attempts, and tracks the attempts that are still in progress.
 //!
-//! Invariant: no id is issued twice. Numbers only rise, and each start of the node has a new incarnation (asserted).
+//! Invariant: no id is issued twice. Numbers only increase, and each start of the node has a new incarnation
+//! (asserted).
 
 use std::collections::BTreeSet;
 
@@ -12,17 +13,18 @@ use crate::{
     wire::{LockOwner, TxnId},
 };
 
-/// The tries that this node coordinates.
+/// The transaction attempts that this node is coordinating.
 #[derive(Default)]
 pub(super) struct ActiveTries {
     pub incarnation: Incarnation,
     last_number: u64,
-    /// The numbers of the tries that have not ended.
+    /// The numbers of the attempts in progress.
     working: BTreeSet<u64>,
 }
 
 impl ActiveTries {
-    /// As [`Self::issue`], for a try that takes locks. It is active until [`Self::end`].
+    /// Issues an id like [`Self::issue`], for an attempt that takes locks. The attempt stays active until
+    /// [`Self::end`].
     pub fn begin<T>(
         &mut self,
         store: StoreId,
@@ -35,7 +37,8 @@ impl ActiveTries {
         owner
     }
 
-    /// Issues an id, and a primary lock that follows the key at `place`, and equals none of `keys`.
+    /// Issues a transaction id and a key for its primary lock. That key sorts directly after the key at index `place`,
+    /// and differs from all of `keys`.
     pub fn issue<T>(
         &mut self,
         store: StoreId,
@@ -48,7 +51,8 @@ impl ActiveTries {
             self.last_number += 1;
             let id = TxnId { number: self.last_number, store, incarnation: self.incarnation };
             invariant!(self.working.last() < Some(&id.number), "the number of try {id} goes back");
-            // Without the zero byte, a shard boundary at `count 2` would part the key `count` from its primary locks.
+            // The zero byte keeps the primary lock in the key's shard. Without it, a shard boundary at `count 2` would
+            // separate the key `count` from its primary locks.
             let name = format!("\0!txn.{id}");
             let kept = followed.len().min(primary_bytes_max.saturating_sub(name.len()));
             let primary = Bytes::from([&followed[..kept], name.as_bytes()].concat());
@@ -58,12 +62,12 @@ impl ActiveTries {
         }
     }
 
-    /// Later tries get numbers above `fence`.
+    /// Ensures that later attempts get numbers above `fence`.
     pub fn pass_fence(&mut self, fence: u64) {
         self.last_number = self.last_number.max(fence);
     }
 
-    /// From now on any node may resolve the locks that the try has left.
+    /// Marks an attempt as finished, after which any node may resolve the locks that it has left behind.
     pub fn end(&mut self, number: u64) {
         let was_active = self.working.remove(&number);
         invariant!(was_active, "try {number} ends twice");
@@ -73,7 +77,7 @@ impl ActiveTries {
         self.working.len()
     }
 
-    /// Whether the try has begun in this incarnation of `store`, and has not ended.
+    /// Returns whether the attempt `id` was started by this incarnation of `store` and is still in progress.
     pub fn contains(&self, store: StoreId, id: TxnId) -> bool {
         (id.store, id.incarnation) == (store, self.incarnation) && self.working.contains(&id.number)
     }

@@ -1,7 +1,8 @@
-//! The commit point of a try: the one command that decides it, and the inquiry after a lost answer.
+//! The commit point of a transaction attempt: the command that commits it, and the query for its outcome after a lost
+//! response.
 //!
-//! Invariant: once a decision is sent, only its answer or the primary lock's shard says whether the keys may be
-//! released (test `connections_break_under_decisions`).
+//! Invariant: once a commit command is sent, only its response or the primary lock's shard can determine whether the
+//! keys may be released (test `connections_break_under_decisions`).
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
@@ -24,27 +25,29 @@ use crate::{
     wire::{LockOwner, Program, Ran, Seen, Settlements, TxnAnswer, TxnOp},
 };
 
-/// One try of a transaction. Dropping it releases its keys, unless it is committed.
+/// One attempt of a transaction. Dropping it releases its locks, unless it has committed.
 pub(super) struct Try {
     pub owner: LockOwner,
-    /// The try's keys and its primary lock, ascending, each with whether the try may have locked it.
+    /// The attempt's keys, including the primary key, in sorted order. The flag is set if the attempt may have locked
+    /// the key.
     pub keys: Vec<(Bytes, bool)>,
-    /// The primary lock's shard has at least this revision after the commit; zero if that is not known.
+    /// A lower bound on the revision of the primary lock's shard after the commit, or zero if unknown.
     pub revision: u64,
+    /// Whether a commit command was sent and its outcome is unknown.
     may_be_decided: bool,
-    /// `None` once it has ended.
+    /// The channel to the settler, or `None` once the attempt has been handed over for cleanup.
     ends: Option<Ends>,
 }
 
 impl Try {
-    /// The keys that the try may have locked, without its primary lock.
+    /// Returns the keys that the attempt may have locked, excluding the primary key.
     fn locked(&self) -> impl Iterator<Item = &Bytes> {
         self.keys.iter().filter(|(key, may_be_locked)| *may_be_locked && *key != self.owner.primary).map(|(key, _)| key)
     }
 
     fn end(&mut self, end: End) {
         let owner = LockOwner { id: self.owner.id, primary: std::mem::take(&mut self.owner.primary) };
-        // The receiver is gone if the node stops.
+        // Sending fails only if the node is shutting down.
         let _ = self.ends.take().map(|ends| ends.send((owner, end)));
     }
 }
@@ -60,30 +63,32 @@ impl Drop for Try {
     }
 }
 
-/// The result of a decision.
+/// The outcome of a commit command.
 pub(super) enum Decision {
     Committed,
-    /// Another node has aborted the try.
+    /// Another node has aborted the attempt, or a swap did not apply.
     Aborted,
-    /// That, or it is committed and its shard does not remember it.
+    /// The outcome is unknown: the attempt was either aborted, or committed and its shard no longer remembers that.
     Lost,
 }
 
 impl<E: Env> Transactions<E> {
-    /// Begins a try on these ascending keys. Its primary lock follows the key at `place`, within `primary_bytes_max`
-    /// bytes.
+    /// Starts an attempt on the sorted `keys`. The key of its primary lock sorts directly after the key at index
+    /// `place`, and is at most `primary_bytes_max` bytes long.
     pub(super) fn begin_try<T>(&self, keys: &[(Bytes, T)], place: usize, primary_bytes_max: usize) -> Try {
         let store = self.router.store();
         let owner = lock(&self.active).begin(store, keys, place, primary_bytes_max);
         Try { owner, keys: Vec::new(), revision: 0, may_be_decided: false, ends: Some(self.settler.ends()) }
     }
 
-    /// Notes that a shard refuses the primary locks of transactions up to this number.
+    /// Records that a shard rejects primary locks of transactions numbered up to `fence`, so that later attempts use
+    /// higher numbers.
     pub(super) fn pass_fence(&self, fence: u64) {
         lock(&self.active).pass_fence(fence);
     }
 
-    /// Commits a try that has locked all its keys. `settlements` has each of these keys but the primary lock.
+    /// Commits an attempt that has locked all its keys. `settlements` must list each of those keys except the primary
+    /// key.
     pub(super) async fn send_decision(
         &self,
         mut own: Try,
@@ -122,19 +127,22 @@ impl<E: Env> Transactions<E> {
         }
     }
 
-    /// Ends a committed try, and waits for its secondary writes. A TTL starts when its shard gets the write, so with an
-    /// earlier answer the key would outlive the TTL that the client counts from that answer.
+    /// Hands a committed attempt to the settler, and waits for its secondary keys to be written. A TTL starts when its
+    /// shard applies the write, so if the client got its response earlier, the key would live longer than the client
+    /// expects.
     async fn await_secondaries(&self, mut own: Try, settlements: Settlements, deadline: Instant) {
         probe!(Transactions, "the answer to a transaction waits for a secondary key's TTL to start");
         let (waiter, written) = oneshot::channel();
         own.end(End::Awaited(settlements, waiter));
-        // The transaction is committed, and its client must hear that in time even if the other shard is down.
+        // Bound the wait: the transaction has committed, and the client must learn that before its deadline even if a
+        // secondary shard is down.
         let env = self.router.env();
         let timeout = self.router.rpc().patience(SHARD_TIMEOUT).min(deadline.since(env.now()) / 2);
         within(env, timeout, written).await;
     }
 
-    /// Asks for the outcome of a try whose answer was lost. If it has not committed, it never will.
+    /// Queries the outcome of an attempt whose commit response was lost. The query also prevents an uncommitted attempt
+    /// from committing later.
     async fn inquire(&self, owner: &LockOwner, revision: u64, deadline: Instant) -> Decision {
         buggify!(E, Transactions, "txn-inquiry-late");
         match self.router.ask_shard(TxnOp::Inquire(owner.clone(), revision), deadline).await {
@@ -144,9 +152,9 @@ impl<E: Env> Transactions<E> {
         }
     }
 
-    /// Runs a conditional write of `key`, which was read at `revision`, in one command and without locks. It counts as
-    /// aborted if the condition fails or the key is locked. Unlike a plain write it has an id, by which the next leader
-    /// knows its outcome.
+    /// Sends a conditional write of `key`, which was read at `revision`, as one command without taking locks first. The
+    /// outcome is `Aborted` if the condition fails or the key is locked. Unlike a plain write, a swap has a transaction
+    /// id, by which the next leader can look up its outcome.
     pub(super) async fn send_swap(
         &self,
         key: Bytes,
@@ -165,14 +173,15 @@ impl<E: Env> Transactions<E> {
                 Ok(Decision::Aborted)
             }
             Ok(_) => Err(unexpected()),
-            // The command takes a revision of its own.
+            // A committed swap advances the shard's revision, so that revision is at least `revision + 1`.
             Err(error) if error.is_unknown() => Ok(Box::pin(self.inquire(&owner, revision + 1, deadline)).await),
             Err(failure) => Err(failure),
         }
     }
 
-    /// Lets the primary lock's shard evaluate and commit a program whose other keys the try has locked, and read as
-    /// `locked`. `None` if nothing has happened, and another try is needed.
+    /// Sends a program to the primary lock's shard, which evaluates and commits it. `locked` has the state of the keys
+    /// that the attempt has already locked in other shards. Returns `None` if the command had no effect and another
+    /// attempt is needed.
     pub(super) async fn send_commit(
         &self,
         mut own: Try,

@@ -1,10 +1,10 @@
-//! Reads or locks the keys of a transaction in all their shards.
+//! Reads or locks a transaction's keys across all their shards.
 //!
 //! Invariants:
-//! - a try waits for a key only if it has locked no later key, so no two tries wait for each other (asserted);
-//! - a try takes no lock while one of its shards is known to be down
-//!   (test `a_dead_shard_blocks_no_key_of_a_healthy_one`);
-//! - the values that a transaction has read count as the memory of answers (asserted).
+//! - an attempt waits for a key only if it holds no lock on a later key, so attempts cannot deadlock (asserted);
+//! - an attempt takes no lock while one of its shards is known to be down (test
+//!   `a_dead_shard_blocks_no_key_of_a_healthy_one`);
+//! - the values that a transaction has read are charged to the memory pool for responses (asserted).
 
 use std::{collections::VecDeque, ops::Range, pin::pin};
 
@@ -28,79 +28,82 @@ use crate::{
     wire::{KEYS_MAX, KeyUse, Program, Replay, Seen, Take, Test, TxnAnswer, TxnOp, When, WriteId},
 };
 
-/// Bytes of values that a transaction reads without counting them, so that short ones work while the memory is full.
+/// The bytes of values that a transaction may read without reserving memory, so that small transactions still work when
+/// the pool is exhausted.
 const FREE_BYTES: usize = 16 << 10;
 
-/// The keys that a transaction is to lock.
+/// The keys that a transaction needs to lock, and how to request the locks.
 #[derive(Clone, Copy)]
 pub(super) struct Wanted<'a> {
-    /// Ascending.
+    /// The keys in sorted order, each with its kind of access.
     pub uses: &'a [(Bytes, KeyUse)],
-    /// The place of the key that remembers the transaction's id, and that id.
+    /// The transaction's write id, preceded by the index of the key whose row records it.
     pub id: Option<(usize, WriteId)>,
-    /// See [`Take::may_grow`].
+    /// Whether the transaction may use more disk space. See [`Take::may_grow`].
     pub may_grow: bool,
-    /// Whether it has met another transaction already.
+    /// Whether to lock the keys in order, waiting for each. Set after a conflict with another transaction.
     pub waits: bool,
     pub deadline: Instant,
 }
 
-/// The end of the attempt to lock all keys.
+/// The outcome of locking all keys of a transaction.
 pub(super) enum Took {
-    /// The try has locked and read the keys.
+    /// The attempt has locked and read all keys.
     Locks(Taken, Vec<Seen>),
-    /// A shard remembers the transaction's id, so this request is a retry.
+    /// A shard has already recorded the transaction's write id, so this request is a retry.
     Retry(Earlier),
 }
 
-/// A try that has locked all its keys.
+/// An attempt that holds its locks, with the memory reserved for the values that it has read.
 pub(super) struct Taken {
     pub own: Try,
     pub deadline: Instant,
     _memory: Share,
 }
 
-/// The end of an earlier try with the same id.
+/// The recorded result of an earlier execution with the same write id.
 pub(super) struct Earlier {
     pub is_then: bool,
     pub replay: Option<Replay>,
 }
 
-/// Keys that were read once.
+/// The result of reading keys once, without locks.
 pub(crate) struct Looked {
     pub seen: Vec<Seen>,
-    /// Whether one response had them all.
+    /// Whether all keys came from a single response, which makes the read atomic.
     pub is_one_moment: bool,
 }
 
-/// The answers of all shards, or the reason why the requests have ended.
+/// The state of all requested keys, or the reason why reading or locking them stopped early.
 type Gathered = Result<Vec<Seen>, Stop>;
 
-/// The reason why a request has brought no keys.
+/// The reason why a read or lock request returned no keys.
 enum Stop {
+    /// The shard returned something other than the keys, such as a conflict.
     Answer(TxnAnswer),
-    /// The request that begins at this key gets no further, while the try may have locked other keys.
+    /// The request that starts at this key is making no progress, while the attempt may hold locks on other keys.
     Stalled(Bytes),
 }
 
-/// The requests for some keys.
+/// The state of reading or locking a set of keys, with one or more requests per shard.
 struct Gathering<'a, T> {
     keys: &'a [(Bytes, T)],
-    /// The places of the keys that no request is on its way for, by shard.
+    /// The index ranges of the keys that have not been requested yet. Each range lies within one shard.
     parts: VecDeque<Range<usize>>,
+    /// The maximum number of concurrent requests.
     at_once: usize,
-    /// Whether a stalled request ends them all.
+    /// Whether to give up as soon as one request stalls.
     yields: bool,
     deadline: Instant,
-    /// The number of requests so far.
+    /// The number of requests sent so far.
     requests: usize,
-    /// Bytes of the values at most.
+    /// The maximum total size of the values read, in bytes.
     bytes_max: usize,
     memory: Share,
 }
 
 impl<E: Env> Transactions<E> {
-    /// Reads ascending keys once, without locks. It fails if their values have more than `bytes_max`.
+    /// Reads sorted keys once, without locks. Fails if the values exceed `bytes_max` in total.
     pub(super) async fn look(
         &self,
         keys: &[(Bytes, bool)],
@@ -116,7 +119,8 @@ impl<E: Env> Transactions<E> {
         Ok(Looked { seen, is_one_moment: reading.requests <= 1 })
     }
 
-    /// Reads ascending keys twice, or once if one shard has answered for all. `None` if they may have changed.
+    /// Reads sorted keys atomically without locks, by reading them twice and comparing. One read suffices if a single
+    /// response covers all keys. Returns `None` if a key may have changed.
     pub(super) async fn read_unchanged(
         &self,
         keys: &[(Bytes, bool)],
@@ -136,7 +140,7 @@ impl<E: Env> Transactions<E> {
         Ok(is_moment.then_some(first))
     }
 
-    /// As [`Self::take`], for a transaction without an id.
+    /// Locks and reads all keys like [`Self::take`], for a transaction without a write id, which cannot be a retry.
     pub(super) async fn take_once(&self, wanted: Wanted<'_>) -> Result<(Taken, Vec<Seen>), Error> {
         assert!(wanted.id.is_none(), "a transaction with an id may be a retry");
         match self.take(wanted).await? {
@@ -145,7 +149,8 @@ impl<E: Env> Transactions<E> {
         }
     }
 
-    /// Locks all keys, and reads them.
+    /// Locks and reads all keys. After a conflict, releases the locks and takes them again in key order, waiting for
+    /// each.
     pub(super) async fn take(&self, wanted: Wanted<'_>) -> Result<Took, Error> {
         let Wanted { uses, id, mut waits, deadline, .. } = wanted;
         let mut yields = true;
@@ -160,7 +165,8 @@ impl<E: Env> Transactions<E> {
                     own.revision = seen.remove(before.len()).revision;
                     return Ok(Took::Locks(Taken { own, deadline, _memory: memory }, seen));
                 }
-                // All written shards remember a session, and the first has the results. So ask them in order.
+                // Every written shard records a session's sequence number, but only the first stores the results. Retry
+                // in key order to reach that shard first.
                 Err(Stop::Answer(TxnAnswer::Remembered(_)))
                     if !waits && id.is_some_and(|(_, id)| !id.is_kept_in_row()) =>
                 {
@@ -183,7 +189,8 @@ impl<E: Env> Transactions<E> {
                 Err(Stop::Stalled(key)) => {
                     drop((own, memory));
                     Box::pin(self.stalls.wait_for_key(&key, self.end_of_waiting(deadline))).await?;
-                    // Over very slow links each try would seem stalled. Its own locks may still be in the way.
+                    // Disable stall detection, since over very slow links every attempt would look stalled. Wait for
+                    // locks, since the abandoned attempt's locks may not have been released yet.
                     (yields, waits) = (false, true);
                 }
                 Err(_) => return Err(unexpected().without_effect()),
@@ -191,8 +198,8 @@ impl<E: Env> Transactions<E> {
         }
     }
 
-    /// Locks and reads `others`, without the primary lock, which follows the key at `place`. `None` if another
-    /// transaction has locked one of them.
+    /// Locks and reads the keys in `others` for the fast path. Does not create the primary lock, whose key sorts
+    /// directly after the key at index `place`. Returns `None` if the keys could not be locked, as after a conflict.
     pub(super) async fn take_others(
         &self,
         wanted: Wanted<'_>,
@@ -204,28 +211,28 @@ impl<E: Env> Transactions<E> {
         Ok(gathered.ok().map(|seen| (Taken { own, deadline: wanted.deadline, _memory: memory }, seen)))
     }
 
-    /// Waits in the queues of the transaction's keys, with programs that change nothing. If it locked the keys instead,
-    /// the next transaction would meet that lock and do the same, and a hot key would never again take two transactions
-    /// in one entry.
+    /// Waits for the current lock holders of the transaction's keys, by queueing programs that write nothing. Waiting
+    /// by taking the locks would make the next transaction conflict and do the same, so transactions on a hot key could
+    /// never again be batched into one raft entry.
     pub(super) async fn wait_for_lock_owners(&self, Wanted { uses, deadline, .. }: Wanted<'_>) {
         let until = self.end_of_waiting(deadline);
         let wait = |part: Range<usize>| {
             let conditions = uses[part].iter().map(|(key, _)| (key.clone(), Test::When(When::Present))).collect();
             let program = Program { conditions, then: Vec::new(), otherwise: Vec::new() };
-            // The next try meets a failure again.
+            // Ignore errors: the next attempt will run into the same error.
             self.router.ask_shard(TxnOp::Run(program, None), until).map(drop)
         };
         stream::iter(self.router.by_shard(uses)).for_each_concurrent(SHARDS_AT_ONCE.get(), wait).await;
     }
 
-    /// The deadline of a request that may wait for a key, and so its place in the line. The rest of the time is for the
-    /// decision.
+    /// Returns the deadline for a request that may wait for a lock, which also determines its position in the wait
+    /// queue. The last tenth of the remaining time is kept for the commit.
     fn end_of_waiting(&self, deadline: Instant) -> Instant {
         let env = self.router.env();
         env.now() + (deadline - env.now()) * 9 / 10
     }
 
-    /// Asks the shards of these keys once. Gives their answers, and the memory of the values.
+    /// Sends one round of lock requests for `keys`. Returns the result, and the memory reserved for the values read.
     async fn try_to_lock(
         &self,
         own: &mut Try,
@@ -243,7 +250,8 @@ impl<E: Env> Transactions<E> {
         locking.yields = yields;
         planted!(HoldOutOfOrder if waits && owner.id.number % 2 == 1, locking.parts.make_contiguous().reverse());
         let op = |keys: Vec<(Bytes, KeyUse)>| {
-            // Any shard that may be written can know a higher number of a session, so each of them looks it up.
+            // Check a session's sequence number in every shard that may be written, since any of them may have recorded
+            // a higher one.
             let write_id = id.and_then(|(place, id)| match id.is_kept_in_row() {
                 true => Some((uses[place].0.clone(), id)),
                 false => Program::place_of_id(&keys).map(|first| (keys[first].0.clone(), id)),
@@ -265,19 +273,19 @@ impl<E: Env> Transactions<E> {
         invariant!(keys.is_sorted_by(|(a, _), (b, _)| a < b), "the keys of a transaction do not ascend");
         let mut parts = VecDeque::new();
         for shard in self.router.by_shard(keys) {
-            // The primary lock is one more key.
+            // Allow one more than `KEYS_MAX`, for the primary key.
             for start in shard.clone().step_by(KEYS_MAX + 1) {
                 parts.push_back(start..shard.end.min(start + KEYS_MAX + 1));
             }
         }
-        // The other half is for the answer that the caller makes of the values.
+        // Use only half of the pool, leaving the rest for the response that the caller builds from the values.
         let bytes_max = (self.answers.size() / 2).max(self.limits.value_bytes_max);
         Gathering { keys, parts, at_once, yields: false, deadline, requests: 0, bytes_max, memory: Share::default() }
     }
 
-    /// Sends `op` for the keys of each shard. `note` hears of the places that a request may have locked, and of those
-    /// that it has not. After another answer or a failure it waits for the requests under way, so that no release
-    /// overtakes them.
+    /// Sends `op` to each shard for its keys, and collects the responses. Calls `note` with an index range and whether
+    /// a request may have locked those keys. After an error or a response without keys, still waits for the requests in
+    /// flight, so that a later unlock cannot overtake them.
     async fn gather<T: Clone>(
         &self,
         gathering: &mut Gathering<'_, T>,
@@ -297,7 +305,7 @@ impl<E: Env> Transactions<E> {
             };
             let is_alone = running.is_none() && gathering.parts.len() <= 1;
             let mut parts = std::iter::from_fn(|| gathering.parts.pop_front().filter(|_| stop.is_none()));
-            // A set of futures costs more than the request for a single shard.
+            // Await a lone request directly: a `FuturesUnordered` would cost more than the request itself.
             let (part, answer) = if is_alone {
                 let Some(part) = parts.next() else { break };
                 ask(part).await
@@ -339,7 +347,8 @@ impl<E: Env> Transactions<E> {
         stop.unwrap_or_else(|| Ok(Ok(all.into_iter().flatten().collect())))
     }
 
-    /// Sends `op`. `None` if it stalls at the `watched` key. If it takes locks after that, a resolver removes them.
+    /// Sends `op`, and returns `None` if it stalls at the `watched` key. Any locks that the abandoned request takes
+    /// later are removed by lock resolution.
     async fn ask_unless_stalled(
         &self,
         op: TxnOp,
@@ -358,6 +367,7 @@ impl<E: Env> Transactions<E> {
         }
     }
 
+    /// Reserves memory for `bytes` of values read. Fails if they exceed `max`, or if the pool is exhausted.
     fn count_read(&self, memory: &mut Share, bytes: usize, max: usize) -> Result<(), Error> {
         if bytes > max {
             return Err(Error::invalid(format!(

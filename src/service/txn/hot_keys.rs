@@ -1,6 +1,8 @@
-//! Finds the hot key of a transaction. Its shard commits the transaction, so that this key needs no lock.
+//! Finds the hottest key of a transaction. That key's shard commits the transaction on the fast path, so the key does
+//! not have to be locked beforehand.
 //!
-//! It counts uses, not conflicts. A key that is committed without a lock has no conflicts, and would seem cold.
+//! Hotness is measured in accesses rather than conflicts: a key that is committed without a lock causes no conflicts,
+//! and would appear cold.
 
 use std::{
     hash::{DefaultHasher, Hasher},
@@ -9,17 +11,19 @@ use std::{
 
 use crate::threshold::{Threshold, threshold};
 
-/// Keys with the same hash share a counter, which makes none of them much hotter.
+/// The number of access counters. Keys whose hashes collide share a counter, which inflates their counts only slightly.
 const COUNTERS: usize = 4096;
-/// All counters are halved after so many uses.
+/// The number of accesses after which all counters are halved.
 const HALF_LIFE_USES: usize = 1024;
-/// A later shard commits if its key has this many times the uses of those in the first shard. The margin keeps nodes
-/// whose counts differ a little from committing equal transactions in different shards, where they would all conflict.
+/// How many times more accesses a key in a later shard needs before that shard commits instead of the first. Without
+/// this margin, nodes with slightly different counts would commit identical transactions in different shards, and those
+/// would all conflict.
 const FACTOR: Threshold<u32> = threshold!("hot-key-factor", 2);
-/// The keys of the first shard count as used so many times more, which tells a hot key from chance.
+/// The number of accesses added to the count of the preferred shard, so that random variation at low counts does not
+/// make another key look hot.
 const HEAD_START: u32 = 2;
 
-/// The recent uses of keys by this node's transactions across shards.
+/// Approximate counts of recent key accesses by this node's multi-shard transactions.
 pub(super) struct HotKeys {
     counters: Vec<u16>,
     uses: usize,
@@ -32,7 +36,8 @@ impl Default for HotKeys {
 }
 
 impl HotKeys {
-    /// Counts a use of `keys`, and gives the one of their `shards` that is to commit them.
+    /// Counts an access to each of `keys`, and returns the shard that should commit the transaction. Each of `shards`
+    /// is an index range in `keys`.
     pub fn choose<K: AsRef<[u8]>, T>(&mut self, keys: &[(K, T)], shards: &[Range<usize>]) -> Range<usize> {
         let mut heat = |shard: &Range<usize>| {
             keys[shard.clone()].iter().map(|(key, _)| self.count(key.as_ref())).max().unwrap_or_default()
@@ -48,7 +53,7 @@ impl HotKeys {
         hottest.0.clone()
     }
 
-    /// Counts a use of `key`, and gives its recent uses.
+    /// Counts an access to `key`, and returns its recent access count.
     fn count(&mut self, key: &[u8]) -> u32 {
         self.uses += 1;
         if self.uses.is_multiple_of(HALF_LIFE_USES) {
@@ -66,7 +71,8 @@ impl HotKeys {
 mod tests {
     use super::*;
 
-    /// The shards that commit the last 100 of 5,000 transactions, whose three keys are in three shards.
+    /// Runs 5,000 transactions with three keys in three shards, and returns the shards chosen for the last 100, without
+    /// consecutive duplicates.
     fn chosen(hot_keys: &mut HotKeys, keys: impl Fn(usize) -> [String; 3]) -> Vec<usize> {
         let choose = |number| hot_keys.choose(&keys(number).map(|key| (key, ())), &[0..1, 1..2, 2..3]).start;
         let mut last = Vec::from_iter((0..5000).map(choose)).split_off(4900);

@@ -1,4 +1,4 @@
-//! Locks that a caller holds while it computes the changes itself, as a Redis script does.
+//! Interactive transactions: the caller holds locks while it computes the changes itself, as a Redis script does.
 
 use std::collections::BTreeMap;
 
@@ -15,18 +15,18 @@ use crate::{
     wire::{Change, Effect, KeyUse, Seen},
 };
 
-/// Keys that a transaction has locked. Dropping it releases them.
+/// The locks that a transaction holds. Dropping this value releases them.
 pub(crate) struct Locks {
     taken: Taken,
     uses: Vec<(Bytes, KeyUse)>,
-    /// The keys as they were when they were locked. No client may learn of them before the commit has succeeded.
+    /// The state of the keys when they were locked. It must not be revealed to a client until the commit has succeeded.
     pub seen: BTreeMap<Bytes, Seen>,
     /// When the last key was locked.
     since: Instant,
 }
 
 impl<E: Env> Transactions<E> {
-    /// Locks ascending keys, and reads them. Waits for keys that other transactions have locked.
+    /// Locks and reads sorted keys, waiting for any that other transactions have locked.
     pub async fn lock(&self, uses: Vec<(Bytes, KeyUse)>, deadline: Instant) -> Result<Locks, Error> {
         let may_grow = uses.iter().any(|(_, key_use)| key_use.may_write);
         let (taken, seen) = self.take_once(Wanted { uses: &uses, id: None, may_grow, waits: false, deadline }).await?;
@@ -34,8 +34,8 @@ impl<E: Env> Transactions<E> {
         Ok(Locks { taken, uses, seen, since: self.router.env().now() })
     }
 
-    /// Makes the changes, and releases all keys. Success also shows that the locks have lasted until now. TTLs count
-    /// from the moment of [`Locks::seen`], so that a slow script lengthens none that it copies.
+    /// Commits `changes` and releases all locks. Success also proves that the locks were held until now. TTLs are
+    /// measured from when [`Locks::seen`] was read, so that a slow script does not extend a TTL that it copies.
     pub async fn commit(&self, locks: Locks, mut changes: BTreeMap<Bytes, Change>) -> Result<(), Error> {
         let Locks { taken, uses, seen, since } = locks;
         let passed = self.router.env().now().since(since).as_millis() as u64;

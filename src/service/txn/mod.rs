@@ -1,10 +1,12 @@
-//! Transactions, as the node of their client coordinates them. src/service/txn/README.md has the protocol.
+//! The transaction coordinator. Each transaction is coordinated by the node that received it from the client. The
+//! protocol is described in src/service/txn/README.md.
 //!
-//! [`strategy`] chooses how a program commits, and [`run`] follows it: [`gather`] locks and reads the keys, [`commit`]
-//! sends the command that decides, and [`settle`] writes the secondary keys afterwards. [`resolve`] ends the
-//! transactions that other nodes have abandoned. [`once`] has single tries without these fallbacks.
+//! [`strategy`] chooses how a program commits, and [`run`] executes that choice: [`gather`] locks and reads the keys,
+//! [`commit`] sends the command that commits the transaction, and [`settle`] writes the secondary keys afterwards.
+//! [`resolve`] cleans up transactions that their coordinators have abandoned. [`once`] makes a single attempt, without
+//! retries or fallbacks.
 //!
-//! Nothing here checks rights: [`crate::front`] does that for all keys before one is locked.
+//! This module does not check permissions. [`crate::front`] checks them for all keys before any key is locked.
 
 mod active;
 mod commit;
@@ -45,32 +47,32 @@ use self::{
 };
 pub(crate) use self::{gather::Looked, locks::Locks, strategy::Length};
 
-/// The transactions of a node. A node has exactly one, since it issues their ids.
+/// A node's transaction coordinator. There must be exactly one per node, because it issues the transaction ids.
 pub(crate) struct Transactions<E: Env> {
     router: Router<E>,
-    /// Shared with the settler, which ends the tries.
+    /// The attempts in progress. Shared with the settler, which removes each attempt after its cleanup.
     active: Arc<Mutex<ActiveTries>>,
     settler: Arc<Settler<E>>,
     overdue: Mutex<OverdueLocks>,
     hot_keys: Mutex<HotKeys>,
     stalls: Stalls<E>,
     limits: Limits,
-    /// The values that a transaction has read count here.
+    /// The memory pool for responses, to which the values read by transactions are charged.
     answers: Pool,
     metrics: Arc<Metrics>,
 }
 
-/// A program with its strategy.
+/// A validated program, together with the strategy chosen for committing it.
 pub(crate) struct Prepared {
-    /// The program as the command of one shard.
+    /// The program, wrapped in the command that runs it within a single shard.
     op: Arc<TxnOp>,
     id: Option<WriteId>,
     strategy: Strategy,
-    /// See [`Length`].
+    /// The size limit for committing the program with one command in one of its shards. See [`Length`].
     commit_bytes_max: u64,
-    /// Whether a disk takes it although only its reserve is left, as it takes a deletion.
+    /// Whether the program is accepted on a disk that has only its reserved space left, as deletes are.
     uses_reserve: bool,
-    /// The moment from which the program's TTLs with named ends count.
+    /// When the program was prepared. Time elapsed since then is deducted from TTLs with an absolute expiry.
     prepared_at: Instant,
 }
 
@@ -79,13 +81,14 @@ impl Prepared {
         self.op.program().expect("it was made of one")
     }
 
-    /// The same program, for a disk of which only the reserve is left. It must be short, or lead to free space.
+    /// Returns a copy that may use the reserved space of a full disk. The program must be small, or help to free space.
     fn in_reserve(&self) -> Prepared {
-        // A shard judges a program by its steps, but a lock by what its coordinator says.
+        // Force locking: a shard inspects a program's steps to see whether it needs space, but trusts the coordinator's
+        // `may_grow` flag in a lock request.
         Prepared { op: self.op.clone(), strategy: Strategy::LockAll, uses_reserve: true, ..*self }
     }
 
-    /// Its keys, with repetitions.
+    /// Returns the program's keys, possibly with duplicates.
     pub fn keys(&self) -> impl Iterator<Item = &Bytes> {
         self.op.keys()
     }
@@ -107,12 +110,12 @@ impl<E: Env> Transactions<E> {
         }
     }
 
-    /// This is the incarnation of the node, which the ids of its transactions have.
+    /// Sets the node's incarnation, which becomes part of each transaction id.
     pub fn set_incarnation(&self, incarnation: Incarnation) {
         lock(&self.active).incarnation = incarnation;
     }
 
-    /// Chooses the strategy of a program, if `check` accepts it and its ascending keys.
+    /// Validates a program and its sorted keys with `check`, and chooses the commit strategy.
     pub fn prepare(
         &self,
         program: Program,
@@ -153,22 +156,22 @@ impl<E: Env> Transactions<E> {
         })
     }
 
-    /// The number of tries that this node coordinates, settles or resolves.
+    /// Returns the number of attempts that this node is coordinating, settling or resolving.
     pub fn unfinished(&self) -> usize {
         lock(&self.active).count() + self.settler.queued() + lock(&self.overdue).claimed()
     }
 
-    /// The deadline of a transaction that begins now.
+    /// Returns the deadline for a transaction that starts now.
     pub fn deadline(&self) -> Instant {
         self.router.env().now() + self.limits.request_deadline
     }
 
-    /// Refuses a value of so many bytes if it is too long.
+    /// Returns an error if a value of `bytes` bytes exceeds the value size limit.
     pub fn check_value(&self, bytes: usize) -> Result<(), Error> {
         Program::check_value(bytes, self.limits.value_bytes_max).map_err(Error::invalid)
     }
 
-    /// Refuses so many bytes of keys and values if no raft entry takes them.
+    /// Returns an error if `bytes` bytes of keys and values do not fit into one raft entry.
     pub fn check_writes(&self, bytes: usize) -> Result<(), Error> {
         let max = self.router.entry_bytes_max();
         let why =
@@ -177,7 +180,7 @@ impl<E: Env> Transactions<E> {
     }
 }
 
-/// The error of a step whose answer does not fit it.
+/// Returns the error for a response that does not match its request. The outcome is reported as unknown.
 fn unexpected() -> Error {
     Error::unexpected_reply("a transaction").may_have_happened()
 }

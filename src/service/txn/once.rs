@@ -1,5 +1,5 @@
-//! Single tries, for a caller that can divide its work after a conflict, as a Redis pipeline does. A try that takes
-//! locks waits for none, so contention costs it little time.
+//! Transactions without retries, for a caller that can split its work after a conflict, as a Redis pipeline does. An
+//! attempt that takes locks never waits for one, so contention costs it little time.
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,17 +19,18 @@ use crate::{
     wire::{StepResult, TxnAnswer, TxnOp},
 };
 
-/// The time for reading or locking the keys of a try. If one shard is down, the caller still has time for the others.
+/// The timeout for reading or locking the keys of a single attempt. It is short, so that the caller still has time for
+/// the other shards if one is down.
 const GATHER_TIMEOUT: Duration = Duration::from_millis(750);
 
 impl<E: Env> Transactions<E> {
-    /// Reads ascending keys once. It fails if their values have more than `bytes_max`.
+    /// Reads sorted keys once, without locks. Fails if the values exceed `bytes_max` in total.
     pub async fn look_once(&self, keys: &[(Bytes, bool)], bytes_max: usize) -> Result<Looked, Error> {
         self.look(keys, false, bytes_max, self.gather_deadline()).await
     }
 
-    /// Gives the results of the steps that are done: none after a conflict or a failed condition. For `is_stepwise`,
-    /// see [`TxnOp::RunSteps`].
+    /// Attempts a program once, and returns the results of the steps that were executed. The list is empty after a
+    /// conflict or a failed condition. `is_stepwise` selects [`TxnOp::RunSteps`].
     pub async fn run_once(&self, run: Prepared, is_stepwise: bool) -> Result<Vec<StepResult>, Error> {
         let ran = match &run.strategy {
             Strategy::OneShard => {

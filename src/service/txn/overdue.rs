@@ -1,4 +1,4 @@
-//! The transactions whose locks this node's store has reported as overdue.
+//! Tracks the transactions whose locks this node's store has reported as overdue.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,18 +15,20 @@ use crate::{
     wire::{LongLock, TxnId},
 };
 
-/// Transactions of others that a node looks after at once. Its store reports the rest again.
+/// The maximum number of transactions that a node resolves concurrently. Further reports are dropped, and the store
+/// repeats them later.
 const RESOLVING_MAX: usize = 8192;
-/// Those of them that have a request on its way to one [`Target`].
+/// The maximum number of concurrent lock resolution requests to one [`Target`].
 const AT_ONCE: Threshold<usize> = threshold!("overdue-questions", 256);
-/// A lock lasts too long when a request for its key would fail.
+/// The age at which a lock is reported to health checks. By then, requests waiting for its key would fail.
 const LONG_LOCK: Duration = Duration::from_secs(5);
-/// A lock that the store has not reported for this time is over.
+/// How long a report stays valid. A lock that the store has not reported again by then is assumed to be released.
 const REPORT_LASTS: Duration = Duration::from_secs(1);
-/// The limit on the number of long-lasting locks that a node remembers.
+/// The maximum number of long-held locks that a node remembers.
 const LONG_LOCKS_MAX: usize = 256;
 
-/// The receiver of a resolver's request. Each has a queue of its own, so one that is down delays no other one.
+/// The destination of a lock resolution request. Each destination has its own queue, so one that is down does not delay
+/// the others.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Target {
     Coordinator(StoreId),
@@ -37,17 +39,17 @@ pub(super) enum Target {
 /// The overdue locks of the shards that this node leads.
 #[derive(Default)]
 pub(super) struct OverdueLocks {
-    /// The claimed transactions, each with its reported keys in all shards.
+    /// The transactions being resolved, each with its reported keys from all shards.
     resolving: BTreeMap<TxnId, BTreeSet<Bytes>>,
     queues: BTreeMap<Target, Weak<Semaphore>>,
-    /// The time at which a question to each coordinator has last ended without an answer.
+    /// The coordinators whose latest status query got no response, each with the time at which that query failed.
     unanswered: BTreeMap<StoreId, Instant>,
-    /// The locks for health checks, each with the time of its last report.
+    /// The long-held locks to show in health checks, each with the time of its latest report.
     long_locks: BTreeMap<TxnId, (LongLock, Instant)>,
 }
 
 impl OverdueLocks {
-    /// Records a report of the store.
+    /// Records an overdue lock that the store has reported, and keeps it for health checks if it is old enough.
     pub fn report(&mut self, id: TxnId, lock: LongLock, now: Instant) {
         self.long_locks.retain(|_, (_, reported)| now.since(*reported) < REPORT_LASTS);
         if lock.age >= LONG_LOCK && self.long_locks.len() < LONG_LOCKS_MAX {
@@ -55,7 +57,8 @@ impl OverdueLocks {
         }
     }
 
-    /// Claims the transaction for the calling task. False if another task resolves it, or too many are being resolved.
+    /// Claims the transaction for the calling task to resolve. Returns `false` if another task has already claimed it,
+    /// or if too many transactions are being resolved.
     pub fn begin_resolving(&mut self, id: TxnId, keys: Vec<Bytes>) -> bool {
         let is_new = !self.resolving.contains_key(&id);
         if is_new && self.resolving.len() >= RESOLVING_MAX {
@@ -65,12 +68,12 @@ impl OverdueLocks {
         is_new
     }
 
-    /// The keys that were reported for a claimed transaction, ascending.
+    /// Returns the keys reported for a claimed transaction, in sorted order.
     pub fn keys_of(&self, id: TxnId) -> Vec<Bytes> {
         self.resolving[&id].iter().cloned().collect()
     }
 
-    /// The queue for requests to `target`.
+    /// Returns the semaphore that limits concurrent requests to `target`.
     pub fn queue(&mut self, target: Target) -> Arc<Semaphore> {
         if let Some(queue) = self.queues.get(&target).and_then(Weak::upgrade) {
             return queue;
@@ -81,7 +84,7 @@ impl OverdueLocks {
         queue
     }
 
-    /// A question to a coordinator has ended.
+    /// Records whether a status query to `coordinator` got a response.
     pub fn note_question(&mut self, coordinator: StoreId, is_answered: bool, now: Instant) {
         match is_answered {
             true => self.unanswered.remove(&coordinator),
@@ -89,12 +92,12 @@ impl OverdueLocks {
         };
     }
 
-    /// Whether the last question to a coordinator has ended after `time`, and without an answer.
+    /// Returns whether the latest status query to `coordinator` got no response, and failed after `time`.
     pub fn is_silent_since(&self, coordinator: StoreId, time: Instant) -> bool {
         self.unanswered.get(&coordinator).is_some_and(|ended| *ended > time)
     }
 
-    /// The number of claimed transactions.
+    /// Returns the number of transactions being resolved.
     pub fn claimed(&self) -> usize {
         self.resolving.len()
     }
@@ -103,7 +106,7 @@ impl OverdueLocks {
         assert!(self.resolving.remove(&id).is_some(), "only a claimed transaction is resolved");
     }
 
-    /// The locks that last too long, and that the store still reports.
+    /// Returns the long-held locks that the store is still reporting.
     pub fn long_locks(&self, now: Instant) -> Vec<LongLock> {
         let lasting = self.long_locks.values().filter(|(_, reported)| now.since(*reported) < REPORT_LASTS);
         lasting.map(|(lock, _)| lock.clone()).collect()
@@ -133,7 +136,7 @@ mod tests {
         assert_eq!(overdue.queue(Target::Coordinator(other)).available_permits(), AT_ONCE.get());
         overdue.note_question(paused, false, at(2));
         assert!(overdue.is_silent_since(paused, at(1)));
-        // A later question is asked, since the coordinator may have resumed.
+        // A query queued after the timeout is still sent, since the coordinator may have resumed.
         assert!(!overdue.is_silent_since(paused, at(3)) && !overdue.is_silent_since(other, at(1)));
         overdue.note_question(paused, true, at(4));
         assert!(!overdue.is_silent_since(paused, at(1)));

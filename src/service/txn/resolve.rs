@@ -14,18 +14,18 @@ use crate::{
     wire::{LockOwner, LongLock, Request, Response, TxnId},
 };
 
-/// The time for a coordinator to say that it still works.
+/// How long a coordinator has to confirm that a transaction is still running.
 const COORDINATOR_PATIENCE: Duration = Duration::from_millis(600);
 
 impl<E: Env> Transactions<E> {
-    /// Whether this node still works on the try.
+    /// Returns whether this node is still coordinating the attempt `id`.
     pub fn works_on(&self, id: TxnId) -> bool {
         let store = self.router.store();
         lock(&self.active).contains(store, id)
     }
 
-    /// This node's store has had these locks for some time. Ends their transaction, unless its coordinator works on it.
-    /// Gives whether it is committed, if this call has ended it.
+    /// Handles locks that this node's store has reported as overdue: resolves their transaction, unless its coordinator
+    /// is still running it. Returns whether the transaction has committed, or `None` if this call did not resolve it.
     pub async fn look_after(&self, long_lock: LongLock, owner: LockOwner, keys: Vec<Bytes>) -> Option<bool> {
         let id = owner.id;
         lock(&self.overdue).report(id, long_lock, self.router.env().now());
@@ -40,8 +40,8 @@ impl<E: Env> Transactions<E> {
         is_committed
     }
 
-    /// Asks the coordinator of a try. One timeout counts for all questions in the queue, of which a paused coordinator
-    /// leaves thousands.
+    /// Asks the coordinator whether the attempt `id` is still running. One timeout also fails all queries queued for
+    /// that coordinator, since a paused coordinator can leave thousands of them.
     async fn is_worked_on(&self, id: TxnId) -> bool {
         let address = self.router.address_book().stores.get(&id.store).map(|store| store.client_address.clone());
         planted!(ResolveWorking, let address = None);
@@ -53,7 +53,7 @@ impl<E: Env> Transactions<E> {
         if lock(&self.overdue).is_silent_since(id.store, queued) {
             return false;
         }
-        // Boxed here and below, so that a task in a queue is small.
+        // Box the request future, here and in `resolve`, to keep the tasks waiting in the queue small.
         let question = self.router.rpc().call(
             Channel::Client,
             &address,
@@ -65,7 +65,7 @@ impl<E: Env> Transactions<E> {
         answer == Ok(Response::Works(true))
     }
 
-    /// Ends a claimed transaction, and gives whether it is committed.
+    /// Resolves a claimed transaction. Returns whether it has committed, or `None` on an error.
     async fn resolve(&self, owner: &LockOwner) -> Option<bool> {
         let target = Target::PrimaryLock(self.router.shard_of(&owner.primary));
         let queue = lock(&self.overdue).queue(target);
@@ -74,7 +74,7 @@ impl<E: Env> Transactions<E> {
         Box::pin(self.settler.resolve(owner, keys)).await.ok()
     }
 
-    /// The locks that last too long in the shards that this node leads.
+    /// Returns the long-held locks in the shards that this node leads.
     pub fn own_long_locks(&self) -> Vec<LongLock> {
         lock(&self.overdue).long_locks(self.router.env().now())
     }

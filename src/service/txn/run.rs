@@ -1,4 +1,4 @@
-//! Runs a program by its [`Strategy`], and falls back to locks on all its keys.
+//! Runs a program according to its [`Strategy`], falling back to locking all keys if that fails.
 
 use std::ops::Range;
 
@@ -24,20 +24,21 @@ use crate::{
     },
 };
 
-/// Bytes of a decision beside its settlements and the key of its primary lock.
+/// The bytes allowed for a `Decide` command in addition to its settlements and its primary key.
 const DECISION_BYTES: usize = 128;
 
-/// The end of a try that one of its shards commits. Nothing has happened unless it is done.
+/// The outcome of an attempt on the fast path, where one shard evaluates and commits the program. Only `Done` has any
+/// effect.
 pub(super) enum Short {
     Done(Ran),
-    /// A key is locked, or the shard has refused the primary lock.
+    /// Another transaction has locked a key, or the shard has rejected the primary lock.
     Conflict,
-    /// The values that it has found do not fit into the command.
+    /// The values read from the other shards do not fit into the commit command.
     TooLong,
 }
 
 impl<E: Env> Transactions<E> {
-    /// Runs a program. With an `id`, a retry of the request changes nothing, and gets the same results.
+    /// Runs a program. If it has an id, a retry of the request has no further effect and returns the same results.
     pub async fn run(&self, run: &Prepared) -> Result<Ran, Error> {
         let deadline = self.deadline();
         if run.strategy != Strategy::OneShard {
@@ -49,7 +50,8 @@ impl<E: Env> Transactions<E> {
         }
     }
 
-    /// As [`Self::run`]. If a full disk refuses the program, it takes its space from that disk's reserve.
+    /// Runs a program like [`Self::run`]. If a full disk rejects the program, retries it using the disk's reserved
+    /// space.
     pub async fn run_with_reserve(&self, run: &Prepared) -> Result<Ran, Error> {
         match self.run(run).await {
             Err(error) if error.is_transient() && matches!(error.cause(), Cause::DiskFull { .. }) => {
@@ -59,7 +61,8 @@ impl<E: Env> Transactions<E> {
         }
     }
 
-    /// Runs a program that takes more than one command. `tried` is the answer to that command, if it was sent.
+    /// Runs a program that needs more than one command. If the program was first sent as a single command, `tried` is
+    /// the response to that.
     async fn run_in_steps(
         &self,
         run: &Prepared,
@@ -97,7 +100,7 @@ impl<E: Env> Transactions<E> {
                 return Ok(ran);
             }
             probe!(Transactions, "a transaction that one of its shards cannot commit holds all its keys");
-            // The transaction's own locks may be in the way, too.
+            // Wait for locks from the start: the failed attempt's own locks may not have been released yet.
             wanted.waits = true;
             planted!(SecondTryNoWait, wanted.waits = false);
         }
@@ -105,8 +108,8 @@ impl<E: Env> Transactions<E> {
         result.map_err(|error| error.after(attempts))
     }
 
-    /// Runs a conditional write of `key`, which was read at `revision`, and gives whether its condition has held. The
-    /// next leader knows the outcome if the answer is lost.
+    /// Runs a compare-and-swap on `key`, which was read at `revision`, and returns whether the condition held. If the
+    /// response is lost, the outcome can be recovered from the shard's next leader.
     pub async fn swap(&self, key: Bytes, revision: u64, program: Program) -> Result<bool, Error> {
         match self.send_swap(key, revision, program, self.limits.key_bytes_max, self.deadline()).await? {
             Decision::Committed => Ok(true),
@@ -115,8 +118,9 @@ impl<E: Env> Transactions<E> {
         }
     }
 
-    /// Locks all keys but those at the places `own`, and leaves the rest to one command of their shard. That saves the
-    /// locks in this shard. That command has until `deadline`.
+    /// Runs the fast path: locks all keys outside the index range `own`, then sends one command to the shard of the
+    /// keys in `own`, which evaluates and commits the program. This saves the lock request to that shard. `deadline`
+    /// applies to the commit command.
     pub(super) async fn commit_in_shard(
         &self,
         run: &Prepared,
@@ -146,7 +150,7 @@ impl<E: Env> Transactions<E> {
         self.router.env().now().since(run.prepared_at).as_millis() as u64
     }
 
-    /// Locks the keys of a program, evaluates it, and commits.
+    /// Runs two-phase commit: locks all of the program's keys, evaluates it on this node, and commits.
     async fn coordinate(&self, run: &Prepared, wanted: Wanted<'_>, attempts: &mut Attempts) -> Result<Ran, Error> {
         let program = run.program();
         loop {
@@ -158,7 +162,7 @@ impl<E: Env> Transactions<E> {
             };
             let (ran, slots) = match self.evaluate(program, wanted.uses, &seen) {
                 Ok(evaluated) => evaluated,
-                // The error shows values, which count only if the locks have lasted.
+                // The error reveals the values read, so return it only after confirming that the locks were still held.
                 Err(wrong) => return Box::pin(self.end(taken, released(wanted.uses))).await.and(Err(wrong)),
             };
             let waited = self.millis_waited(run);
@@ -166,7 +170,8 @@ impl<E: Env> Transactions<E> {
                 if let Some(change) = &mut slot.change {
                     change.count_wait(waited);
                 }
-                // Each shard that is written must learn the number of a session, or it would still execute lower ones.
+                // Record a session's sequence number in every written shard. A shard that missed it would still execute
+                // requests with lower numbers.
                 let is_wanted =
                     |(of, id): &(usize, WriteId)| *of == place || !id.is_kept_in_row() && slot.change.is_some();
                 let id = wanted.id.filter(is_wanted);
@@ -190,7 +195,8 @@ impl<E: Env> Transactions<E> {
         }
     }
 
-    /// The results that commit with `settlements`. They never make a decision too long for its entry.
+    /// Returns the results to store with `settlements` for retries, or `None` if there are none or they would make the
+    /// `Decide` command too large for a raft entry.
     fn replay_beside(&self, settlements: &Settlements, program: &Program, ran: &Ran) -> Option<Replay> {
         let replay = Replay::new(program, ran)?;
         let bytes = encoded_bytes(settlements) + replay.bytes() + self.limits.key_bytes_max + DECISION_BYTES;
@@ -203,8 +209,8 @@ impl<E: Env> Transactions<E> {
         Ok((ran, slots))
     }
 
-    /// Reads ascending keys at one moment. It locks them if they change meanwhile. `wants_time` asks for
-    /// [`Seen::unix_time`].
+    /// Reads sorted keys atomically. Falls back to locking them if they change during the lock-free read. `wants_time`
+    /// requests [`Seen::unix_time`].
     pub async fn read_at_once(&self, keys: &[(Bytes, bool)], wants_time: bool) -> Result<Vec<Seen>, Error> {
         let deadline = self.deadline();
         if let Some(seen) = self.read_unchanged(keys, wants_time, deadline).await? {
@@ -223,6 +229,7 @@ impl<E: Env> Transactions<E> {
         }
     }
 
+    /// Checks the sizes of the writes, and commits an attempt that has locked all its keys.
     async fn decide(&self, taken: Taken, settlements: Settlements) -> Result<Decision, Error> {
         let mut bytes = 0;
         for (key, effect) in &settlements {
@@ -234,7 +241,7 @@ impl<E: Env> Transactions<E> {
         self.send_decision(taken.own, settlements, taken.deadline).await
     }
 
-    /// As [`Self::decide`], for a transaction that is not tried again.
+    /// Commits like [`Self::decide`], but reports an abort as an error. Used for transactions that are not retried.
     pub(super) async fn end(&self, taken: Taken, settlements: Settlements) -> Result<(), Error> {
         let is_read = settlements.iter().all(|(_, effect)| effect.is_none());
         let result = self.decide(taken, settlements).await.and_then(|decision| match decision {
@@ -246,7 +253,7 @@ impl<E: Env> Transactions<E> {
     }
 }
 
-/// These keys, without effects.
+/// Returns settlements that unlock `keys` without writing them.
 fn released<T>(keys: &[(Bytes, T)]) -> Settlements {
     keys.iter().map(|(key, _)| (key.clone(), None)).collect()
 }

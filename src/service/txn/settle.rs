@@ -1,13 +1,13 @@
-//! The ends of transactions: their last writes, and the release of their keys and primary locks. A client waits for
-//! those writes only if they start a TTL, so short transactions share their commands.
+//! Cleans up after transaction attempts: writes the secondary keys, releases the locks, and removes the primary locks.
+//! The client waits for these writes only if they start a TTL, so the cleanup of fast-path transactions can be batched.
 //!
 //! Invariants:
-//! - the primary lock of a committed transaction is released after all its writes, since a lock without a primary lock
-//!   counts as aborted (test `readers_reach_one_shard_late`);
-//! - a try ends in another task than its request, so that it ends although its client has gone
-//!   (test `a_client_that_vanishes_leaves_all_or_nothing_and_no_lock`);
-//! - only transactions of the same shard share a command, so a shard that is down holds up no other one
-//!   (by construction).
+//! - the primary lock of a committed transaction is removed only after all its writes, since a lock whose primary lock
+//!   is missing is treated as aborted (test `readers_reach_one_shard_late`);
+//! - cleanup runs in a different task than the request, so it completes even if the client disconnects (test
+//!   `a_client_that_vanishes_leaves_all_or_nothing_and_no_lock`);
+//! - a command batches only transactions of the same shard, so a shard that is down does not delay other shards (by
+//!   construction).
 
 use std::{
     collections::BTreeMap,
@@ -34,41 +34,46 @@ use crate::{
     wire::{Change, KEYS_MAX, LockOwner, Settlements, TxnAnswer, TxnId, TxnOp, encoded_bytes},
 };
 
-/// Shards that a transaction asks at once.
+/// The maximum number of shards to which a transaction sends requests concurrently.
 pub(super) const SHARDS_AT_ONCE: Threshold<usize> = threshold!("transaction-shards", 64);
-/// The last writes of short transactions wait so long for the node's next request, and then share a sync with it.
-/// Otherwise that request would wait for theirs.
+/// How long the secondary writes of fast-path transactions wait for the node's next request, in order to share its disk
+/// sync. If they were sent immediately, that request would have to wait for their sync.
 const SETTLE_AFTER: Duration = Duration::from_millis(1);
-/// Bytes of a command that several transactions share.
+/// The maximum size in bytes of a command that settles several transactions.
 const SHARED_BYTES_MAX: Threshold<u64> = threshold!("shared-command-bytes", 64 << 10);
-/// The primary locks of finished transactions gather for this time, and share a command. No request waits for them.
+/// How long the primary locks of finished transactions are collected before one command removes them. No request waits
+/// for their removal.
 const FORGET_AFTER: Duration = Duration::from_millis(20);
 
-/// The work that is left of a try.
+/// The cleanup that remains after a transaction attempt.
 pub(super) enum End {
-    /// It was not decided, and never will be.
+    /// The attempt has not committed and never will, so unlock these keys.
     Release(Vec<Bytes>),
-    /// Only the primary lock knows whether the transaction is committed.
+    /// The outcome is unknown, so resolve these keys through the primary lock.
     Resolve(Vec<Bytes>),
-    /// The transaction is committed. The flag says whether its primary lock is left.
+    /// The transaction has committed, so settle these keys. The flag is set if the primary lock still has to be
+    /// removed.
     Settle(Settlements, bool),
-    /// It is committed by [`TxnOp::Commit`].
+    /// The transaction has committed on the fast path, by [`TxnOp::Commit`]. Settling these keys may be batched with
+    /// other transactions.
     Short(Settlements),
-    /// The transaction is committed, and its primary lock is left. The sender is dropped when the writes have ended.
+    /// The transaction has committed, its primary lock still exists, and the client is waiting for these writes. The
+    /// sender is dropped when they have finished.
     Awaited(Settlements, oneshot::Sender<()>),
 }
 
-/// Takes the ends of tries. The task behind it lasts as long as one of these does.
+/// The channel through which finished attempts are handed over for cleanup. The receiving task runs as long as any
+/// sender exists.
 pub(super) type Ends = mpsc::UnboundedSender<(LockOwner, End)>;
 
-/// The ends that a node has yet to send.
+/// Performs the cleanup of this node's transaction attempts in the background.
 pub(super) struct Settler<E: Env> {
     router: Router<E>,
     active: Arc<Mutex<ActiveTries>>,
     ends: Mutex<Option<mpsc::WeakUnboundedSender<(LockOwner, End)>>>,
-    /// Short transactions, each with the first of its keys that are left.
+    /// The fast-path transactions waiting to be settled in a batch, each with its first unsettled key.
     short: Mutex<Vec<(Bytes, (LockOwner, Settlements))>>,
-    /// The primary locks of the transactions whose writes are settled.
+    /// The primary locks waiting to be removed, whose transactions have been fully settled.
     primaries: Mutex<Vec<(Bytes, TxnId)>>,
 }
 
@@ -77,12 +82,13 @@ impl<E: Env> Settler<E> {
         Settler { router, active, ends: Mutex::default(), short: Mutex::default(), primaries: Mutex::default() }
     }
 
-    /// The number of transactions that wait to share a command.
+    /// Returns the number of transactions waiting for a batched command.
     pub fn queued(&self) -> usize {
         lock(&self.short).len() + lock(&self.primaries).len()
     }
 
-    /// The way for a new try to hand in its end.
+    /// Returns the channel through which a new attempt submits its cleanup. Spawns the receiving task if none is
+    /// running.
     pub fn ends(self: &Arc<Self>) -> Ends {
         let mut known = lock(&self.ends);
         known.as_ref().and_then(|ends| ends.upgrade()).unwrap_or_else(|| {
@@ -114,7 +120,7 @@ impl<E: Env> Settler<E> {
     }
 
     async fn end_alone(self: Arc<Self>, owner: LockOwner, end: End) {
-        // After a failure, the nodes that lead its keys end the transaction.
+        // Ignore errors: the leaders of the locked keys will resolve the transaction.
         let _ = match end {
             End::Release(keys) => self.settle(owner.id, released(keys)).await,
             End::Resolve(keys) => self.resolve(&owner, keys).await.map(drop),
@@ -131,7 +137,7 @@ impl<E: Env> Settler<E> {
         lock(&self.active).end(owner.id.number);
     }
 
-    /// Ends the short transactions that gather until the next request.
+    /// Waits briefly for the node's next request, then settles the queued fast-path transactions in batches per shard.
     async fn end_short(self: Arc<Self>) {
         self.router.piggyback().wait(self.router.env(), SETTLE_AFTER).await;
         buggify!(E, Transactions, "txn-secondaries-late");
@@ -152,7 +158,7 @@ impl<E: Env> Settler<E> {
             keys.extend(settlements.into_iter().map(|(key, effect)| (key, (id, effect))));
         }
         keys.sort_by(|(a, _), (b, _)| a.cmp(b));
-        // After a failure, the nodes that lead their keys end the transactions.
+        // Ignore errors: the leaders of the locked keys will resolve the transactions.
         let _ = self.forget_after(self.release(&keys, TxnOp::SettleMany), primaries).await;
         let mut active = lock(&self.active);
         for number in numbers {
@@ -160,12 +166,12 @@ impl<E: Env> Settler<E> {
         }
     }
 
-    /// Writes and releases keys, in all their shards.
+    /// Applies the settlements and unlocks their keys, in all shards involved.
     async fn settle(&self, id: TxnId, settlements: Settlements) -> Result<(), Error> {
         self.release(&settlements, |settlements| TxnOp::Settle(id, settlements)).await
     }
 
-    /// Sends `op` for ascending keys, until their shards have released them all.
+    /// Sends `op` for the sorted `keys`, repeating it until each shard has released all of its keys.
     async fn release<T: Clone>(&self, keys: &[(Bytes, T)], op: impl Fn(Vec<(Bytes, T)>) -> TxnOp) -> Result<(), Error> {
         invariant!(keys.is_sorted_by_key(|(key, _)| key), "keys are released out of order");
         let (deadline, op) = (self.router.env().now() + self.router.deadline(), &op);
@@ -184,7 +190,7 @@ impl<E: Env> Settler<E> {
         if let [only] = &parts[..] {
             return release(only.clone()).await;
         }
-        // A shard that fails keeps no other one from its keys.
+        // Collect all results first, so that an error in one shard does not cancel the requests to the others.
         stream::iter(parts)
             .map(release)
             .buffer_unordered(SHARDS_AT_ONCE.get())
@@ -194,13 +200,14 @@ impl<E: Env> Settler<E> {
             .collect()
     }
 
-    /// Settles the keys of a committed transaction, and then its primary lock.
+    /// Settles the keys of a committed transaction, and then removes its primary lock if it has one.
     async fn finish(&self, owner: &LockOwner, settlements: Settlements, has_primary: bool) -> Result<(), Error> {
         let primaries = Vec::from_iter(has_primary.then(|| (owner.primary.clone(), owner.id)));
         self.forget_after(self.settle(owner.id, settlements), primaries).await
     }
 
-    /// Releases primary locks if the writes of their transactions succeed.
+    /// Awaits `writes` and, if they succeed, queues `primaries` for removal. The first caller to queue a primary lock
+    /// removes the whole batch.
     async fn forget_after(
         &self,
         writes: impl Future<Output = Result<(), Error>>,
@@ -229,7 +236,8 @@ impl<E: Env> Settler<E> {
         self.release(&primaries, TxnOp::Forget).await
     }
 
-    /// Ends a transaction that has locked these keys, and perhaps others. True if the transaction is committed.
+    /// Finishes or aborts a transaction that has locked `keys`, and possibly other keys. Returns whether the
+    /// transaction has committed.
     pub async fn resolve(&self, owner: &LockOwner, mut keys: Vec<Bytes>) -> Result<bool, Error> {
         keys.retain(|key| *key != owner.primary);
         let deadline = self.router.env().now() + self.router.deadline();
@@ -244,7 +252,7 @@ impl<E: Env> Settler<E> {
     }
 }
 
-/// Divides transactions into commands of at most `bytes_max`, or of one transaction.
+/// Groups transactions into commands of at most `bytes_max` bytes. A larger transaction gets a command of its own.
 fn share(all: impl Iterator<Item = (LockOwner, Settlements)>, bytes_max: usize) -> Vec<Vec<(LockOwner, Settlements)>> {
     let (mut commands, mut sum) = (Vec::<Vec<_>>::new(), 0);
     for (owner, keys) in all {
@@ -265,7 +273,7 @@ fn has_effects(settlements: &Settlements) -> bool {
     settlements.iter().any(|(_, effect)| effect.is_some())
 }
 
-/// Whether one of these writes starts a TTL.
+/// Returns whether any of the writes starts a TTL.
 pub(super) fn starts_ttl(settlements: &Settlements) -> bool {
     settlements.iter().any(|(_, effect)| match effect.as_ref().and_then(|effect| effect.change.as_ref()) {
         Some(Change::Put(_, ttl) | Change::Keep(ttl)) => ttl.millis().is_some(),

@@ -1,5 +1,6 @@
-//! Keeps a shard that is down from blocking the keys of healthy shards. A try that has locks and gets no further gives
-//! them up. It waits for the obstacle without locks, and so do the node's later tries on that shard.
+//! Prevents an unavailable shard from blocking keys in healthy shards. An attempt that holds locks and stalls releases
+//! them, and waits without locks until it can proceed. The node's later attempts on that shard also wait before they
+//! take any lock.
 
 use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 
@@ -14,22 +15,23 @@ use crate::{
     wire::{Op, Read, ReadDetail},
 };
 
-/// A request for locks that takes longer is checked, and again at this interval.
+/// The interval at which a pending lock request is checked for a stall.
 const CHECK_AFTER: Duration = Duration::from_millis(200);
-/// A shard that serves no request for this time counts as down.
+/// How long a shard may fail to respond before it is considered down.
 pub(super) const SHARD_TIMEOUT: Duration = Duration::from_millis(500);
-/// A transaction that keeps a key for this time counts as stuck. That happens while the shard of its primary lock is
-/// down.
+/// How long another transaction may hold a lock before it is considered stuck, which happens while the shard of its
+/// primary lock is down.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(1200);
-/// A shard that no transaction has needed for this time is forgotten. It may have been merged.
+/// How long a shard stays marked as down after a transaction last needed it. The mark must expire, since the shard may
+/// have been merged away.
 const REMEMBERED_FOR: Duration = Duration::from_secs(60);
-/// Shards that are remembered as down.
+/// The maximum number of shards marked as down.
 const SHARDS_MAX: usize = 4096;
 
-/// The shards that have stalled this node's transactions.
+/// Detects stalled lock requests, and tracks the shards that this node's transactions have found to be down.
 pub(super) struct Stalls<E: Env> {
     router: Router<E>,
-    /// Each with the time at which a transaction has last found it down.
+    /// The shards marked as down, each with the time at which a transaction last found it down.
     down: Mutex<BTreeMap<ShardId, Instant>>,
 }
 
@@ -38,7 +40,7 @@ impl<E: Env> Stalls<E> {
         Stalls { router, down: Mutex::default() }
     }
 
-    /// Whether any shard counts as down.
+    /// Returns whether any shard is marked as down.
     pub fn has_any(&self) -> bool {
         let mut down = lock(&self.down);
         while down.first_key_value().is_some_and(|(_, at)| self.router.env().now().since(*at) > REMEMBERED_FOR) {
@@ -47,7 +49,7 @@ impl<E: Env> Stalls<E> {
         !down.is_empty()
     }
 
-    /// Whether the shard of `key` counts as down.
+    /// Returns whether the shard of `key` is marked as down.
     pub fn is_down(&self, key: &[u8]) -> bool {
         self.has_any() && self.router.shard_of(key).is_some_and(|shard| lock(&self.down).contains_key(&shard))
     }
@@ -61,8 +63,8 @@ impl<E: Env> Stalls<E> {
         }
     }
 
-    /// Runs beside a request for locks that begins at `key`, and returns if that request is stalled. The time alone
-    /// does not show that: a request in the queue of a hot key is slow too, and must keep its place.
+    /// Monitors a lock request that starts at `key`, and returns only if that request has stalled. A simple timeout
+    /// would not do: a request queued on a hot key is slow too, and must keep its position in the queue.
     pub async fn detect(&self, key: &Bytes, deadline: Instant) {
         let env = self.router.env();
         loop {
@@ -82,7 +84,7 @@ impl<E: Env> Stalls<E> {
         }
     }
 
-    /// Waits until none of the shards of these ascending keys counts as down.
+    /// Waits until each shard of the sorted `keys` that is marked as down responds again.
     pub async fn wait_for_shards<T>(&self, keys: &[(Bytes, T)], deadline: Instant) -> Result<(), Error> {
         for part in self.router.by_shard(keys) {
             let key = &keys[part.start].0;
@@ -94,7 +96,8 @@ impl<E: Env> Stalls<E> {
         Ok(())
     }
 
-    /// Waits until the shard serves, and the present writer of `key` is done. A read passes all later writers.
+    /// Waits until the shard of `key` is available and the key's current writer has finished. Uses a read, which does
+    /// not wait for writers that lock the key later.
     pub async fn wait_for_key(&self, key: &Bytes, deadline: Instant) -> Result<(), Error> {
         let read = Op::Read(Read { key: key.clone(), detail: ReadDetail::Value });
         self.router.send_until(read, deadline).await.map(drop)

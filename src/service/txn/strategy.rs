@@ -1,4 +1,4 @@
-//! Chooses how a transaction commits. The ways differ only in their number of raft rounds.
+//! Chooses how a transaction commits. The strategies differ only in the number of raft rounds that they take.
 
 use std::ops::Range;
 
@@ -7,36 +7,39 @@ use crate::{
     wire::{KeyUse, Program},
 };
 
-/// Bytes of a program and of the values that it has found, up to which they are sent to the shard that commits it.
+/// The maximum size in bytes of a fast-path commit command, counting the program and the values read from other shards.
 const COMMIT_BYTES_MAX: Threshold<u64> = threshold!("optimistic-commit-bytes", 64 << 10);
 
-/// The same for a program that is not sent again.
+/// The maximum size in bytes of a fast-path commit command for a program that is attempted only once.
 const ONCE_BYTES_MAX: u64 = 1 << 20;
 
-/// Bytes that count for each key of such a program, beside the key and its values.
+/// The overhead in bytes assumed for each key in a fast-path commit command, excluding the key and its values.
 const KEY_BYTES_BESIDE: usize = 64;
 
-/// The way in which a transaction commits.
+/// The protocol by which a transaction commits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Strategy {
-    /// It only reads, and takes locks only if its keys change meanwhile.
+    /// The transaction only reads, and takes locks only if its keys change during the read.
     ReadOnly,
-    /// One shard has all its keys, and runs it as one command.
+    /// All keys are in one shard, which runs the transaction as a single command.
     OneShard,
-    /// All keys but those at these places are locked. Their shard then evaluates and commits it in one command.
+    /// The fast path: all keys outside this index range are locked first. The shard of the keys in the range then
+    /// evaluates and commits the transaction in one command.
     ShardCommits(Range<usize>),
-    /// Two-phase commit: all keys are locked, and this node evaluates it. The other ways fall back to this one.
+    /// Two-phase commit: this node locks all keys and evaluates the program. The other strategies fall back to this
+    /// one.
     LockAll,
 }
 
-/// The longest program that one of its shards may commit.
+/// Selects the size limit up to which a program may use the fast path.
 #[derive(Clone, Copy)]
 pub(crate) enum Length {
-    /// A short one, since it is sent again after each conflict.
+    /// A small limit, since the program is sent again after each conflict.
     Short,
-    /// A longer one, which is [tried only once](super::once).
+    /// A higher limit, for a program that is [attempted only once](super::once).
     Once,
-    /// Any that fits an entry. That is for a writer whose keys nobody else locks, and its first shard commits it.
+    /// Nearly a whole raft entry, for a writer whose keys nobody else locks. The first shard always commits the
+    /// program.
     Long,
 }
 
@@ -50,20 +53,20 @@ impl Length {
     }
 }
 
-/// All that the choice depends on, beside the program.
+/// The inputs to the choice of a strategy, other than the program itself.
 pub(super) struct Situation<F> {
     pub has_id: bool,
-    /// Whether one shard has the first and the last key.
+    /// Whether the first and the last key are in the same shard.
     pub is_one_shard: bool,
-    /// The places of the keys in the shard that is to commit, if the cluster lets one do that. It takes a look at the
-    /// route of each key, so it is computed only when needed.
+    /// Returns the index range of the keys in the shard that should commit on the fast path, if there is one. Evaluated
+    /// lazily, since it looks up the route of each key.
     pub committing_shard: F,
-    /// See [`Length`].
+    /// The size limit for the fast path, in bytes. See [`Length`].
     pub commit_bytes_max: u64,
 }
 
 impl Strategy {
-    /// The cheapest way for `program`, whose keys are `uses`, ascending.
+    /// Returns the cheapest strategy for `program`. `uses` lists the program's keys in sorted order.
     pub fn choose<K: AsRef<[u8]>>(
         program: &Program,
         uses: &[(K, KeyUse)],
@@ -75,7 +78,8 @@ impl Strategy {
         if situation.is_one_shard {
             return Strategy::OneShard;
         }
-        // With an id the coordinator evaluates the program, since it can then send each request again.
+        // A program with a write id is evaluated by the coordinator, because every request of that protocol can be
+        // retried.
         if situation.has_id || program.may_copy() || !is_short(program, uses, 0, situation.commit_bytes_max) {
             return Strategy::LockAll;
         }
@@ -83,7 +87,8 @@ impl Strategy {
     }
 }
 
-/// Whether a program and so many bytes of its keys' values make a short command.
+/// Returns whether a program, together with `found_bytes` of values read, fits into a commit command of `bytes_max`
+/// bytes.
 pub(super) fn is_short<K: AsRef<[u8]>>(
     program: &Program,
     uses: &[(K, KeyUse)],
