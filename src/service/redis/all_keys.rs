@@ -1,4 +1,4 @@
-//! Commands on all keys. `KEYS` shows one moment. The others read page by page, and are not atomic.
+//! Commands on the whole keyspace. `KEYS` is atomic. The others read page by page, and are not.
 
 use std::sync::Mutex;
 
@@ -21,22 +21,25 @@ use crate::{
     wire::{Read, ReadDetail, ScanDetail},
 };
 
-/// Rows and bytes of a page.
+/// The maximum number of rows in a page of a scan.
 const ROWS: Threshold<usize> = threshold!("redis-page-rows", 1000);
+/// The maximum size of a page of a scan, in bytes.
 pub(super) const PAGE_BYTES: usize = 1 << 20;
-/// `DBSIZE` counts the keys of so many pages in one scan, since a count needs no memory.
+/// The number of pages' worth of keys that `DBSIZE` counts per scan request. Counting needs no memory, so its requests
+/// can cover more keys.
 const COUNT_PAGES: usize = 10;
-/// Memory of a key beside its bytes, about.
+/// The estimated memory overhead of each key that `KEYS` returns, in bytes.
 const KEY_BYTES: usize = 64;
-/// Bytes of the keys that `KEYS` finds at most.
+/// The maximum total size in bytes of the keys that `KEYS` returns.
 const KEYS_BYTES_MAX: usize = 16 << 20;
 
-/// Pages that `INFO` reads at most.
+/// The maximum number of pages that `INFO` scans to count the keys.
 const CENSUS_PAGES: usize = 32;
-/// Keys whose TTLs `INFO` reads at most.
+/// The maximum number of keys whose TTLs `INFO` samples.
 const SAMPLE_MAX: usize = 32;
 
-/// A page of keys from `start` on, and the start of the next one. It reads no keys that lack the prefix of `pattern`.
+/// Returns one page of keys from `start` on, and the start of the next page. Only keys with the literal prefix of
+/// `pattern` are read.
 pub(super) async fn page<E: Env>(
     front: &Front<E>,
     pattern: Option<&Pattern>,
@@ -51,7 +54,7 @@ pub(super) async fn page<E: Env>(
     Ok((page.rows.into_iter().map(|(key, _)| key).collect(), page.next))
 }
 
-/// `DBSIZE`.
+/// Handles `DBSIZE`.
 pub(super) async fn count<E: Env>(front: &Front<E>) -> Result<Reply, Error> {
     let (mut count, mut next) = (0, Some(Bytes::new()));
     while let Some(start) = next {
@@ -64,7 +67,7 @@ pub(super) async fn count<E: Env>(front: &Front<E>) -> Result<Reply, Error> {
     Ok(Reply::Number(count))
 }
 
-/// The keys that the caller may read.
+/// Statistics for `INFO keyspace`, covering the keys that the caller may read.
 pub(super) struct Census {
     pub keys: usize,
     /// The number of keys with a TTL. This number and the mean TTL are estimated from a sample.
@@ -72,7 +75,8 @@ pub(super) struct Census {
     pub mean_millis: u64,
 }
 
-/// Counts the keys; `None` if they fill more than [`CENSUS_PAGES`]. Monitors ask for it every few seconds.
+/// Counts the keys and samples their TTLs. Returns `None` if the keys fill more than [`CENSUS_PAGES`] pages. The work
+/// is bounded because monitoring tools request it every few seconds.
 pub(super) async fn census<E: Env>(front: &Front<E>) -> Result<Option<Census>, Error> {
     let (mut count, mut next) = (0, Some(Bytes::new()));
     let (mut sample, mut stride) = (Vec::new(), 1);
@@ -101,11 +105,11 @@ pub(super) async fn census<E: Env>(front: &Front<E>) -> Result<Option<Census>, E
     Ok(Some(Census { keys: count, with_ttl: count * ttls.len() / sample.len().max(1), mean_millis }))
 }
 
-/// Keeps the keys that match a pattern, and counts their memory.
+/// A scan filter that keeps the keys matching a pattern, and reserves memory for them.
 struct Matching<'a, E: Env> {
     batch: &'a Batch<E>,
     pattern: &'a Pattern,
-    /// The error says why the scan was ended.
+    /// The reservation for the keys kept so far, or the error that stopped the scan.
     memory: Mutex<Result<Share, Halt>>,
 }
 
@@ -133,7 +137,7 @@ impl<E: Env> Sieve for Matching<'_, E> {
     }
 }
 
-/// `KEYS`.
+/// Handles `KEYS`.
 pub(super) async fn keys<E: Env>(batch: &Batch<E>, pattern: &Pattern) -> Result<Held, Halt> {
     let matching = Matching { batch, pattern, memory: Mutex::new(Ok(Share::default())) };
     let found = batch.front.all_keys(pattern.range(batch.front.limits.key_bytes_max), &matching).await;
@@ -142,7 +146,7 @@ pub(super) async fn keys<E: Env>(batch: &Batch<E>, pattern: &Pattern) -> Result<
     Ok(Held { reply: Reply::List(keys.collect()), memory })
 }
 
-/// `FLUSHDB`: removes the keys that the caller may write.
+/// Handles `FLUSHDB` and `FLUSHALL`, by deleting all keys that the caller may write.
 pub(super) async fn flush<E: Env>(front: &Front<E>) -> Result<Reply, Error> {
     front.delete_all().await.map(|()| Reply::OK)
 }

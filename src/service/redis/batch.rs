@@ -1,4 +1,4 @@
-//! The time and the memory of commands that arrived together.
+//! Deadlines and memory accounting for a batch of commands that arrived together.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -16,70 +16,72 @@ use crate::{
     types::Instant,
 };
 
-/// An answer comes within this time. Many clients give up after three seconds, and send the command again.
+/// The time within which a command gets a reply. Many clients time out after three seconds and resend the command.
 pub(super) const ANSWER_MAX: Duration = Duration::from_millis(2500);
-/// The last part of that time is kept for the commit of a transaction, whose outcome would otherwise be unknown.
+/// The part of a command's timeout that is reserved for committing its transaction. A commit that times out has an
+/// unknown outcome.
 const COMMIT_TIME: Duration = Duration::from_millis(150);
-/// The replies of a pipeline are held back for so long at most, and then for the command that is running. A client that
-/// gets no byte within its timeout sends the whole pipeline again.
+/// How long the replies of a pipeline may stay buffered, not counting the command in progress. A client that receives
+/// nothing within its timeout resends the whole pipeline.
 const FLUSH_AFTER: Duration = Duration::from_millis(200);
-/// Keys, or lanes of a pipeline, that a connection works on at once.
+/// The maximum number of pipeline lanes that a connection runs concurrently.
 pub(super) const KEYS_AT_ONCE: Threshold<usize> = threshold!("redis-keys-at-once", 64);
-/// Bytes of a connection's requests, and as many of its replies, that are not counted. So short commands work while
-/// other clients fill the memory.
+/// The bytes of requests, and likewise of replies, that each connection may hold without reserving memory. This keeps
+/// small commands working while other clients exhaust the memory.
 pub(super) const FREE_BYTES: usize = 16 << 10;
-/// The pause after which a node with too many requests in flight, or without memory, is asked again.
+/// The delay before retrying when the node has too many requests in flight, or no free memory.
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// Commands that arrived together.
+/// The execution context shared by the commands that arrived together on a connection.
 pub(super) struct Batch<E: Env> {
     pub front: Front<E>,
-    /// The number of lanes of a pipeline that run at once now. They share [`FREE_BYTES`].
+    /// The number of pipeline lanes that are currently running. They share the [`FREE_BYTES`] allowance.
     pub running: usize,
-    /// The connection's own, which it takes back after these commands.
+    /// The connection's adaptive pipeline limits, which are carried over to its next batch.
     pub pace: Pace,
-    /// When an earlier write of the pipeline got `UNKNOWN` or `NOTDONE`. Later writes are refused, since they may
-    /// rely on it.
+    /// When an earlier write in the pipeline failed with `UNKNOWN` or `NOTDONE`. Later writes are rejected, since they
+    /// may depend on it.
     pub write_failed_at: Option<Instant>,
-    /// Whether the requests are short ones that found no memory. They run, but must not stay.
+    /// Whether no memory could be reserved for these requests. They are small enough to run anyway, but must not be
+    /// retained, as by `MULTI` or `WATCH`.
     pub is_uncounted: bool,
-    /// Whether the port closes, so that no command on keys is begun.
+    /// Whether the port is closing, so that commands on keys are rejected.
     pub is_refused: bool,
-    /// The keys that `GET` and `MGET` have found.
+    /// The number of keys that `GET` and `MGET` have found.
     pub hits: u64,
-    /// The keys that they have not.
+    /// The number of keys that `GET` and `MGET` have not found.
     pub misses: u64,
-    /// Whether it is one command, and the client waits for its answer before it sends another one.
+    /// Whether the batch is a single command whose client waits for the reply before it sends another.
     is_alone: bool,
     until: Instant,
-    /// When the commands arrived, or replies were last written.
+    /// When replies were last flushed, or when the commands arrived if none have been.
     flushed_at: Instant,
-    /// Whether an answer did not come in time.
+    /// Whether a command has timed out.
     is_late: AtomicBool,
 }
 
-/// A reply with its memory.
+/// A reply, together with the memory reserved for it.
 pub(super) struct Held {
     pub reply: Reply,
     pub memory: Share,
 }
 
 impl From<Reply> for Held {
-    /// For a reply that is short, or a part of its request.
+    /// Wraps a reply without reserving memory. The reply must be small, or share its bytes with the request.
     fn from(reply: Reply) -> Held {
         Held { reply, memory: Share::default() }
     }
 }
 
-/// The reason why a command has no reply.
+/// The reason why a command did not produce a reply.
 pub(super) enum Halt {
     Failed(Error),
-    /// It did not happen, and can run again when there are so many bytes for its reply.
+    /// The command had no effect, and can be retried once this many bytes of memory are free for its reply.
     Lacks(usize),
 }
 
 impl Halt {
-    /// For a command that does not run again.
+    /// Converts this into a final error, for a command that will not be retried.
     pub fn into_failure(self) -> Error {
         match self {
             Halt::Failed(failure) => failure,
@@ -113,32 +115,33 @@ impl<E: Env> Batch<E> {
         }
     }
 
-    /// The next commands have time of their own. After a command that got no answer in time the others are not begun:
-    /// the client may be gone.
+    /// Renews the deadline for the next commands. After a timeout the deadline is not renewed and the remaining
+    /// commands are not started, since the client may be gone.
     pub fn go_on(&mut self) {
         if !*self.is_late.get_mut() {
             self.until = self.front.env.now() + ANSWER_MAX;
         }
     }
 
-    /// The part of their time that the next commands have used.
+    /// Returns how much of their timeout the current commands have used.
     pub fn waited(&self) -> Duration {
         ANSWER_MAX.saturating_sub(self.until - self.front.env.now())
     }
 
-    /// Whether an answer did not come in time, so that no further command is begun.
+    /// Returns whether a command has timed out, in which case no further command is started.
     pub fn is_late(&self) -> bool {
         self.is_late.load(Ordering::Relaxed)
     }
 
-    /// A command that may write has failed. After `UNKNOWN` or `NOTDONE` the later writes of its pipeline are refused.
+    /// Records the failure of a command that may write. After `UNKNOWN` or `NOTDONE`, later writes in the pipeline are
+    /// rejected.
     pub fn note_failed_write(&mut self, failure: &Error) {
         if failure.is_unknown() || failure.is_transient() {
             self.write_failed_at.get_or_insert(self.front.env.now());
         }
     }
 
-    /// Refuses a write that follows a failed one.
+    /// Returns an error if an earlier write in the pipeline has failed.
     pub fn check_write_order(&self) -> Result<(), Error> {
         if self.write_failed_at.is_some() {
             probe!(Protocols, "a write of a pipeline is refused after a failed one");
@@ -147,15 +150,15 @@ impl<E: Env> Batch<E> {
         Ok(())
     }
 
-    /// Whether the client has waited for so long that the replies so far should leave.
+    /// Returns whether the client has waited so long that the buffered replies should be flushed.
     pub fn is_flush_due(&self) -> bool {
         self.front.env.now().since(self.flushed_at) >= FLUSH_AFTER
     }
 
-    /// The replies so far have been written.
+    /// Records that the buffered replies have been flushed.
     pub fn note_flush(&mut self) {
         self.flushed_at = self.front.env.now();
-        // The client decides how long that takes, and its user may have been removed meanwhile.
+        // Authenticate again: the client controls how long a flush takes, and its user may have been removed meanwhile.
         self.front = self.front.again();
     }
 
@@ -169,7 +172,7 @@ impl<E: Env> Batch<E> {
         }
     }
 
-    /// Whether a command on keys may begin.
+    /// Returns an error if the port is closing, in which case no command on keys may start.
     pub fn check_open(&self) -> Result<(), Error> {
         if self.is_refused {
             let cause = if self.front.status.is_stopping() { Cause::Stopping } else { Cause::Unavailable };
@@ -182,12 +185,12 @@ impl<E: Env> Batch<E> {
         Clock { unix: self.front.env.unix_time().as_millis() as u64 }
     }
 
-    /// The error of a command that failed.
+    /// Returns the error reply for a failed command.
     pub fn error(&self, failure: &Error) -> Reply {
         error::reply(failure, self.is_alone)
     }
 
-    /// The result of `work`, if it comes in time.
+    /// Runs `work` with the batch's deadline. A timeout has an unknown outcome, unless `is_read` is set.
     pub async fn in_time<T, F>(&self, is_read: bool, work: impl Future<Output = Result<T, F>>) -> Result<T, Halt>
     where
         Halt: From<F>,
@@ -208,7 +211,7 @@ impl<E: Env> Batch<E> {
         }
     }
 
-    /// Ends a step that changes no value while there is still time for the commit after it.
+    /// Runs a step that writes no values, with a timeout that leaves time for the commit that follows.
     pub async fn before_commit<T>(&self, work: impl Future<Output = Result<T, Halt>>) -> Result<T, Halt> {
         let left = (self.until - self.front.env.now()).saturating_sub(COMMIT_TIME);
         within(&self.front.env, left, work).await.unwrap_or_else(|| {
@@ -217,7 +220,8 @@ impl<E: Env> Batch<E> {
         })
     }
 
-    /// Counts a command as in flight. If there are too many it waits.
+    /// Counts a command as in flight. If the node has too many requests in flight, waits for a free slot until the
+    /// deadline.
     pub async fn admit(&self, is_read: bool) -> Result<InFlight<'_>, Error> {
         self.check_open()?;
         if !is_read {
@@ -232,26 +236,28 @@ impl<E: Env> Batch<E> {
         self.front.admit(if is_read { "get" } else { "set" }).map_err(Error::from)
     }
 
-    /// Whether a reply of so many bytes takes memory for answers.
+    /// Returns whether a reply of `bytes` bytes exceeds the free allowance, and so needs a memory reservation.
     pub fn is_counted(&self, bytes: usize) -> bool {
         bytes * self.running > FREE_BYTES
     }
 
-    /// Lets `memory` count a reply of `bytes`.
+    /// Resizes `memory` to cover a reply of `bytes` bytes, without waiting.
     pub fn count(&self, memory: &mut Share, bytes: usize) -> Result<(), Halt> {
         let counted = if self.is_counted(bytes) { bytes } else { 0 };
         let more = counted.saturating_sub(memory.size());
-        // The reply of one lane may wait for an earlier one of another lane, which must still find memory.
+        // Leave room in the pool while lanes run concurrently. This reply may have to wait for an earlier one from
+        // another lane, which still needs memory.
         if self.running > 1 && more > 0 && !self.front.budget.answers.can_spare(more) {
             return Err(Halt::Lacks(bytes));
         }
         self.front.budget.answers.resize(memory, counted).map_err(|_| Halt::Lacks(bytes))
     }
 
-    /// Lets `memory` count `bytes`, as soon as other commands have freed them.
+    /// Resizes `memory` to `bytes` in `pool`, waiting for other commands to free memory if necessary.
     pub async fn reserve(&self, pool: &Pool, memory: &mut Share, bytes: usize) -> Result<(), Error> {
         while let Err(full) = pool.resize(memory, bytes) {
-            // The wait ends before the command's time does, while a write is known not to have happened.
+            // Give up just before the deadline, so that a write fails as not executed rather than with an unknown
+            // outcome.
             if self.until - self.front.env.now() <= 2 * PAUSE {
                 self.is_late.store(true, Ordering::Relaxed);
                 return Err(full.into());
@@ -261,7 +267,8 @@ impl<E: Env> Batch<E> {
         Ok(())
     }
 
-    /// Repeats `work` until it has the memory for its reply. The connection must hold no other long reply.
+    /// Runs `work`, and retries it whenever it lacks the memory for its reply. The connection must not hold another
+    /// large reply meanwhile.
     pub async fn with_memory<F>(&self, work: impl Fn() -> F) -> Result<Held, Error>
     where
         F: Future<Output = Result<Held, Halt>>,

@@ -1,4 +1,4 @@
-//! A connection: requests arrive, alone or many at once, and are answered in their order.
+//! The connection loop: reads requests, singly or pipelined, and replies to them in order.
 
 use std::{
     io,
@@ -34,20 +34,20 @@ use crate::{
     types::Role,
 };
 
-/// Requests that are taken at once.
+/// The maximum number of requests processed as one batch.
 const PIPELINE_MAX: Threshold<usize> = threshold!("pipeline-requests", 1024);
-/// Memory of requests up to which more of them are read, to be taken at once.
+/// The memory in bytes of pending requests at which a batch stops reading more from the socket.
 const PIPELINE_BYTES: Threshold<usize> = threshold!("pipeline-bytes", 1 << 20);
-/// Arguments of one request.
+/// The maximum number of arguments in one request.
 const ARGS_MAX: usize = 65_536;
-/// A client that is not known may not fill the memory.
+/// The request limits for unauthenticated clients, which must not be able to exhaust the node's memory.
 const STRANGER: Allowed = Allowed { bytes: 16 << 10, args: 64 };
-/// A node that shuts down begins further commands of a pipeline for this long.
+/// How long a node that is shutting down continues to execute the commands of a pipeline.
 const SHUTDOWN_SERVICE: Duration = Duration::from_secs(2);
-/// After its port has closed, a connection takes further requests for at most this long.
+/// How long a connection may continue to read requests after its port has closed.
 const CLOSING_MAX: Duration = Duration::from_millis(2500);
 
-/// The reason why a connection ends early.
+/// The reason why a connection is closed abnormally.
 #[derive(Debug, thiserror::Error)]
 enum Ended {
     #[error(transparent)]
@@ -76,7 +76,7 @@ pub(crate) async fn serve<E: Env>(
     port.serve(owner, |connection| run(shared.clone(), front.for_client(&connection.client), connection)).await;
 }
 
-/// Serves a connection until its client leaves, or its port closes.
+/// Serves a connection until the client disconnects or the port closes.
 async fn run<E: Env>(shared: Arc<Shared>, front: Front<E>, connection: Connection<E>) {
     let mut session = Session::new(shared, front.clone());
     let mut socket = Socket::new(front, connection);
@@ -87,34 +87,35 @@ async fn run<E: Env>(shared: Arc<Shared>, front: Front<E>, connection: Connectio
         }
         log::debug!(%why, "a Redis connection ended early");
     }
-    // Its memory and its place in `CLIENT LIST` do not wait for the client to close.
+    // Free the session's memory and its `CLIENT LIST` entry now, since closing may wait for the client.
     drop(session);
     socket.close().await;
 }
 
-/// The requests that have arrived and are not answered.
+/// The requests that have been received and have no reply yet.
 #[derive(Default)]
 struct Arrived {
     reader: Reader,
     requests: Vec<Request>,
-    /// The memory of `requests`, and of the commands and keys that wait for `EXEC`.
+    /// The memory in bytes used by `requests`, and by the commands and watched keys waiting for `EXEC`.
     bytes: usize,
-    /// That and the reader's, as far as they are counted.
+    /// The reservation that covers `bytes` and the reader's partial request, apart from the free allowance.
     memory: Share,
 }
 
 impl Arrived {
-    /// Whether there is memory for all.
+    /// Resizes the reservation to cover all pending requests, and returns whether enough memory was available.
     fn count<E: Env>(&mut self, front: &Front<E>) -> bool {
         let bytes = (self.bytes + self.reader.memory()).saturating_sub(FREE_BYTES);
         front.budget.requests.resize(&mut self.memory, bytes.next_multiple_of(FREE_BYTES)).is_ok()
     }
 
-    /// Takes the requests that are there, as many as run together.
+    /// Parses the requests that have already arrived, up to the limits of one batch.
     fn take<E: Env>(&mut self, front: &Front<E>, socket: &mut Socket<E>) -> Result<(), Malformed> {
         let is_known = front.caller().demand(Role::Client).is_ok();
         let allowed = if is_known { Allowed { bytes: front.limits.body_bytes_max, args: ARGS_MAX } } else { STRANGER };
-        // The request after `AUTH` has the limits of the user.
+        // Parse one request at a time until the client is authenticated, so that the request after `AUTH` gets the
+        // user's limits.
         let requests_max = if is_known { PIPELINE_MAX.get() } else { 1 };
         while self.requests.len() < requests_max {
             let request = self.reader.next(&mut socket.input, allowed)?;
@@ -158,7 +159,7 @@ async fn serve_requests<E: Env>(session: &mut Session<E>, socket: &mut Socket<E>
             let now = front.env.now();
             now.since(*closing_since.get_or_insert(now))
         });
-        // A client that never waits for its replies always has a request under way.
+        // Enforce a time limit: a client that pipelines continuously always has a request in progress.
         if closing_for > Some(CLOSING_MAX) {
             break;
         }
@@ -177,7 +178,8 @@ async fn serve_requests<E: Env>(session: &mut Session<E>, socket: &mut Socket<E>
                 0 => socket.read().await?,
                 _ => within(&front.env, SILENCE_MAX, socket.read()).await.ok_or(Ended::Silent)??,
             };
-            // The fallback of django-redis must arrive on this connection to be stopped.
+            // After a script with an unknown outcome, keep the connection open briefly: the fallback of django-redis
+            // can only be rejected if it arrives here.
             let expects_more = is_pipeline || session.is_script_in_doubt();
             if !(is_open || expects_more && socket.read_soon().await) {
                 return Ok(());
@@ -187,11 +189,13 @@ async fn serve_requests<E: Env>(session: &mut Session<E>, socket: &mut Socket<E>
         socket.begin_request();
         let is_last = !socket.has_input() && !arrived.reader.is_waiting();
         let mut batch = Batch::new(front, requests.len() == 1 && is_last && !is_pipeline, pace);
-        // A client that many callers share may never wait for its replies, so its writes are not refused for good.
+        // Reject writes after a failed one only for a limited time. A client shared by many callers may pipeline
+        // without ever pausing, and would be rejected forever.
         batch.write_failed_at =
             write_failed_at.filter(|at| is_pipeline && batch.front.env.now().since(*at) < ANSWER_MAX);
         batch.is_uncounted = !arrived.count(&batch.front);
-        // The rest of a pipeline gets errors. Without replies, its client would also repeat the part that is done.
+        // While closing, reply to the rest of a pipeline with errors. Without replies, the client would resend the
+        // whole pipeline, including the commands already executed.
         batch.is_refused = closing_for.is_some_and(|time| !batch.front.stop.is_raised() || time > SHUTDOWN_SERVICE);
         let count = requests.len() as u64;
         session.stats().commands.fetch_add(count, Ordering::Relaxed);
@@ -203,13 +207,14 @@ async fn serve_requests<E: Env>(session: &mut Session<E>, socket: &mut Socket<E>
         session.stats().misses.fetch_add(batch.misses, Ordering::Relaxed);
         socket.flush().await?;
         taken?;
-        // The client did not wait for the answer.
+        // Further input means that the client did not wait for the reply, so it is pipelining.
         is_pipeline = socket.has_input() || arrived.reader.is_waiting();
     }
     Ok(())
 }
 
-/// Answers requests that arrived together. Consecutive commands on keys share their requests to the shards.
+/// Executes a batch of requests and buffers their replies. Consecutive commands on keys are combined into shared
+/// requests to the shards.
 async fn answer<E: Env>(
     session: &mut Session<E>,
     requests: Vec<Request>,
@@ -219,7 +224,8 @@ async fn answer<E: Env>(
     let mut pipeline = Pipeline::default();
     for request in requests {
         if matches!(request, Request::Skipped(_, Skip::NoMemory)) {
-            // The request may be a write, whose failure must stop only the writes after it.
+            // The skipped request may have been a write. Run the earlier commands first, so that its failure rejects
+            // only later writes.
             std::mem::take(&mut pipeline).run(batch, session.protocol(), socket).await?;
             batch.note_failed_write(&Error::from(Full));
         }
@@ -245,7 +251,7 @@ async fn answer<E: Env>(
     pipeline.run(batch, session.protocol(), socket).await
 }
 
-/// The command of a request, or the error that answers it.
+/// Parses a request into a command, or returns its error reply.
 fn command_of<E: Env>(request: Request, session: &mut Session<E>, batch: &Batch<E>) -> Result<Command, Reply> {
     let max = batch.front.limits.body_bytes_max;
     let (name, why) = match request {

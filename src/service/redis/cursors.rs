@@ -1,7 +1,8 @@
-//! Cursors of Redis's `SCAN`. Clients take them for numbers, so the node that issues one keeps its key in a table.
+//! The cursors of `SCAN`. Clients parse a cursor as a number, so it cannot contain the key at which the scan resumes.
+//! The issuing node keeps that key in a table.
 //!
-//! A client may continue at any node, which then asks the issuer for the key. If the issuer is gone or has forgotten
-//! it, the scan restarts at the first key: `SCAN` may return a key twice, but must miss none.
+//! A client may continue at any node, which then requests the key from the issuer. If the issuer is gone or has evicted
+//! the cursor, the scan restarts at the first key: `SCAN` may return a key twice, but must not miss any.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -12,27 +13,30 @@ use bytes::Bytes;
 
 use crate::{env::Env, front::Front, mutex::lock, types::StoreId};
 
-/// Scans that can be continued. A new one takes the place of a stale one, or else of the oldest.
+/// The maximum number of cursors in the table. A new cursor evicts a stale one if possible, and otherwise the oldest.
 const CURSORS_MAX: usize = 16_384;
-/// A cursor is stale once its connection has got so many later ones. A long scan thus evicts its own cursors.
+/// The number of later cursors that a connection must receive before one of its cursors is stale. A long scan therefore
+/// evicts its own cursors first.
 const RECENT_MAX: usize = 8;
-/// Bytes of their keys.
+/// The maximum total size in bytes of the keys in the cursor table.
 const BYTES_MAX: usize = 4 << 20;
-/// Without a limit, a scan that alternates between nodes which cannot reach each other would never end.
+/// How often a scan may restart after losing its position. Without a limit, a scan that alternates between nodes that
+/// cannot reach each other would never finish.
 const RESTARTS_MAX: u64 = 3;
 
 const SERIALS: u64 = 1 << 38;
 const ISSUERS: u64 = 1 << 12;
-/// The lowest number of a cursor. Twice as much is the limit of clients that use floating-point numbers.
+/// The lowest cursor number. All cursors are below twice this value, 2^53, so clients that use floating-point numbers
+/// represent them exactly.
 const NUMBER_MIN: u64 = 1 << 52;
 
-/// The parts of a cursor's number.
+/// The fields packed into a cursor number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Cursor {
     restarts: u64,
-    /// The low bits of the id of the issuer's store.
+    /// The low bits of the issuing store's id.
     issuer: u64,
-    /// The place in the issuer's table.
+    /// The cursor's key in the issuer's table.
     serial: u64,
 }
 
@@ -56,11 +60,11 @@ impl Cursor {
 pub(super) struct ScanPosition {
     /// The key at which the scan resumes.
     pub key: Bytes,
-    /// How often the scan has lost its position.
+    /// The number of times that the scan has lost its position and restarted.
     pub restarts: u64,
 }
 
-/// The keys of cursors.
+/// Maps the serial of each issued cursor to the key at which its scan resumes.
 #[derive(Default)]
 struct Table {
     by_serial: BTreeMap<u64, Bytes>,
@@ -68,16 +72,17 @@ struct Table {
     bytes: usize,
 }
 
-/// The serials of the last cursors of one connection, the oldest first.
+/// The serials of the cursors most recently issued to one connection, oldest first.
 #[derive(Default)]
 pub(super) struct Recent(Mutex<VecDeque<u64>>);
 
 impl Table {
-    /// Gives the serial of `key`, which is `first` in an empty table.
+    /// Stores `key`, evicting other cursors if necessary, and returns its serial. An empty table starts at the serial
+    /// `first`.
     fn add(&mut self, key: Bytes, first: u64, recent: &Recent) -> u64 {
         let serial = self.by_serial.last_key_value().map_or(first, |(last, _)| last + 1) % SERIALS;
         if serial == 0 {
-            // Eviction relies on ascending serials.
+            // Clear the table when the serial wraps around, since eviction relies on ascending serials.
             *self = Table::default();
         }
         let mut recent = lock(&recent.0);
@@ -101,25 +106,26 @@ impl Table {
 pub(crate) struct Cursors(Mutex<Table>);
 
 impl Cursors {
-    /// A cursor for the scan that resumes at this position.
+    /// Issues a cursor for a scan that resumes at the given position.
     pub(super) fn issue<E: Env>(
         &self,
         front: &Front<E>,
         ScanPosition { key, restarts }: ScanPosition,
         recent: &Recent,
     ) -> u64 {
-        // A random start keeps this node from mistaking the cursors of its last incarnation for new ones.
+        // Start at a random serial, so that cursors issued before a restart are not mistaken for new ones.
         let serial = lock(&self.0).add(key, front.random_below(SERIALS), recent);
         Cursor { restarts, issuer: front.store().0 % ISSUERS, serial }.number()
     }
 
-    /// The key of a cursor, if this node has issued it as `store`. The cursor stays valid, since a reply may get lost.
+    /// Returns the resume key of a cursor that this node has issued as `store`. The cursor stays valid, since the reply
+    /// may be lost and the request retried.
     pub fn own(&self, store: StoreId, number: u64) -> Option<Bytes> {
         let cursor = Cursor::parse(number).filter(|cursor| cursor.may_be_from(store))?;
         lock(&self.0).by_serial.get(&cursor.serial).cloned()
     }
 
-    /// The position for a cursor of any node; `None` if its scan cannot be continued.
+    /// Returns the position for a cursor issued by any node, or `None` if its scan cannot be continued.
     pub(super) async fn resolve<E: Env>(&self, front: &Front<E>, number: u64) -> Option<ScanPosition> {
         if number == 0 {
             return Some(ScanPosition::default());

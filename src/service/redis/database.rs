@@ -1,28 +1,29 @@
-//! The database that a client believes it has selected. There is only database 0, but Laravel and ioredis go on after a
-//! refused `SELECT 1`. They would then read, overwrite and flush the keys of all other programs.
+//! Tracks which database a client believes it has selected. Only database 0 exists, but Laravel and ioredis continue
+//! after a rejected `SELECT 1`. They would then read, overwrite and flush the keys of all other applications.
 
 use bytes::Bytes;
 
 use super::{name::Name, parse::Command};
 use crate::{env::Env, error::Error, front::Front, log, metrics::RedisEvent, wire::number};
 
-/// The effect of the `SELECT` commands of a connection.
+/// The database selection that results from a connection's `SELECT` commands.
 #[derive(Default)]
 pub(super) struct Database {
-    /// Whether the client may believe that it uses another database.
+    /// Whether the client may believe that it is using a database other than 0.
     pub is_other: bool,
-    /// A connection is counted and logged once.
+    /// Whether this connection's rejected `SELECT` has already been logged and counted in the metrics.
     is_reported: bool,
 }
 
 impl Database {
-    /// Notes a `SELECT` that is run.
+    /// Records a `SELECT` that is being executed.
     pub fn select<E: Env>(&mut self, index: &Bytes, front: &Front<E>) {
         self.is_other = false;
         self.note_request(index, front);
     }
 
-    /// Notes a `SELECT` that may be refused before it is run, for instance because the node is starting.
+    /// Records a `SELECT` as soon as it is received, since it may be rejected without being executed, for example while
+    /// the node is starting.
     pub fn note_request<E: Env>(&mut self, index: &Bytes, front: &Front<E>) {
         if number(index) == Some(0) {
             return;
@@ -38,7 +39,7 @@ impl Database {
         }
     }
 
-    /// Refuses a command on the keys of the selected database, if that is not database 0.
+    /// Rejects a command that accesses the selected database, unless that is database 0.
     pub fn check<E: Env>(&self, command: &Command, front: &Front<E>) -> Result<(), Error> {
         if !self.is_other || !uses_selected_database(command) {
             return Ok(());
@@ -46,7 +47,8 @@ impl Database {
         if matches!(command, Command::Other(Name::FlushDb, _)) {
             front.count_redis(RedisEvent::FlushRefused);
         }
-        // phpredis raises an exception for `NOPERM`. For `ERR` it returns false, which hides the advice.
+        // Use `NOPERM`, for which phpredis raises an exception. For `ERR` it only returns false, which hides the
+        // message.
         Err(Error::denied(
             "nothing is done: SELECT was refused, so this would use database 0, which all clients share. Give this \
              client a user that may write only its own prefix, and set its database to 0 (REDIS_CACHE_DB in Laravel, \
@@ -58,7 +60,7 @@ impl Database {
 fn uses_selected_database(command: &Command) -> bool {
     match command {
         Command::OnKeys(..) => true,
-        // `FLUSHALL` means all databases, whichever one is selected.
+        // `FLUSHALL` applies to all databases, regardless of which one is selected.
         Command::Invalid(_) | Command::Other(Name::FlushAll, _) => false,
         Command::Other(name, _) => name.is_on_all_keys() || name.runs_script() || *name == Name::Watch,
     }

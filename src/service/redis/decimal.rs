@@ -1,17 +1,19 @@
-//! Numbers of `INCRBYFLOAT`. They are added exactly and rounded to 17 decimals, so that 0.1 and 0.2 are 0.3.
+//! The arithmetic of `INCRBYFLOAT`. Numbers are added exactly and rounded to 17 decimal places, so that 0.1 + 0.2 is
+//! 0.3.
 
 use bigdecimal::{BigDecimal, RoundingMode, Zero};
 
-/// Decimals that are kept.
+/// The number of decimal places to which a sum is rounded.
 const DECIMALS: i64 = 17;
-/// Bytes of a number at most, as in Redis.
+/// The limit on the length of a number's text in bytes, as in Redis.
 const BYTES_MAX: usize = 5 << 10;
-/// Numbers are below ten to this power, and above its inverse, about as in Redis.
+/// The largest decimal exponent of a number, positive or negative. This roughly matches Redis.
 const POWER_MAX: i128 = 4932;
 const NO_NUMBER: &str = "value is not a valid float";
 const NO_SUM: &str = "increment would produce NaN or Infinity";
 
-/// The sum as text. The error says which text is no number, or that there is no such sum.
+/// Adds two decimal numbers given as text. Fails with an error message if an operand is not a number, or if the sum
+/// would not be finite.
 pub(super) fn add(left: &[u8], right: &[u8]) -> Result<String, &'static str> {
     let (Some(left), Some(right)) = (number(left)?, number(right)?) else { return Err(NO_SUM) };
     let sum = (left + right).with_scale_round(DECIMALS, RoundingMode::HalfEven);
@@ -22,23 +24,24 @@ pub(super) fn add(left: &[u8], right: &[u8]) -> Result<String, &'static str> {
     Ok(if sum.is_zero() { "0" } else { text.trim_end_matches('0').trim_end_matches('.') }.to_owned())
 }
 
-/// `None` for an infinity.
+/// Parses a decimal number. Returns `None` for an infinity.
 fn number(text: &[u8]) -> Result<Option<BigDecimal>, &'static str> {
     let text = Some(text).filter(|text| text.len() < BYTES_MAX).and_then(|text| str::from_utf8(text).ok());
-    // The syntax of Rust's own numbers is closer to that of Redis.
+    // Validate with Rust's `f64` parser, whose syntax is closer to that of Redis than `BigDecimal`'s is.
     let text = text.filter(|text| text.parse::<f64>().is_ok_and(|number| !number.is_nan())).ok_or(NO_NUMBER)?;
     if text.contains(['i', 'I']) {
         return Ok(None);
     }
     match text.parse::<BigDecimal>() {
-        // A zero may have any exponent.
+        // Accept zero with any exponent, however large.
         Ok(number) if number.is_zero() => Ok(Some(BigDecimal::zero())),
         Ok(number) if power(&number).abs() <= POWER_MAX => Ok(Some(number)),
         _ => Err(NO_NUMBER),
     }
 }
 
-/// The digits before its point, or minus the zeros after it.
+/// Returns the order of magnitude: the number of digits before the decimal point, or the negated number of zeros after
+/// it.
 fn power(number: &BigDecimal) -> i128 {
     i128::from(number.digits()) - i128::from(number.fractional_digit_count())
 }

@@ -1,5 +1,5 @@
-//! The keys of a transaction while its commands are evaluated. Nothing here has happened before the changes are
-//! committed.
+//! The working copy of a transaction's keys, on which its commands are evaluated. Nothing takes effect until the
+//! changes are committed.
 
 use std::collections::BTreeMap;
 
@@ -16,13 +16,14 @@ use crate::{
     wire::{Change, KeyUse, Program, Seen},
 };
 
-/// A transaction may fill in the zeros of so many longest values. It could remove and fill its value again and again.
+/// The limit on the zero padding that one transaction may generate, as a multiple of the maximum value size. Without
+/// it, a transaction could delete and pad a value over and over.
 const GROWTH_VALUES: usize = 4;
 
-/// How the replies of several keys become one.
+/// How the per-key replies of a command are combined into one reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Combine {
-    /// The reply of the only key.
+    /// The command has a single key, whose reply is returned as it is.
     One,
     List,
     Sum,
@@ -30,7 +31,7 @@ pub(super) enum Combine {
 }
 
 impl Combine {
-    /// The reply to a command with these replies of its keys.
+    /// Combines the per-key `replies` into the command's reply.
     pub fn replies(self, mut replies: Vec<Reply>) -> Reply {
         let number = |reply: &Reply| if let Reply::Number(number) = reply { *number } else { 0 };
         match self {
@@ -42,19 +43,19 @@ impl Combine {
     }
 }
 
-/// A command that treats each of its keys on its own, and how their replies become one.
+/// A command that operates on each of its keys independently, and the rule for combining the per-key replies.
 pub(super) type OnKeys = (Vec<(Bytes, OnKey)>, Combine);
 
-/// Whether the command changes nothing.
+/// Returns whether the command is read-only.
 pub(super) fn is_read((parts, _): &OnKeys) -> bool {
     parts.iter().all(|(_, part)| part.is_read())
 }
 
-/// A command on keys.
+/// A command that reads or writes explicitly given keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum KeyCommand {
     Each(OnKeys),
-    /// `MSETNX`: these writes, if all their keys are missing.
+    /// `MSETNX`, which performs these writes only if none of the keys exists.
     AllNew(Vec<(Bytes, OnKey)>),
     Rename {
         from: Bytes,
@@ -69,7 +70,7 @@ pub(super) enum KeyCommand {
 }
 
 impl KeyCommand {
-    /// Its commands on single keys.
+    /// Returns the single-key commands that this command consists of. `RENAME` and `COPY` have none.
     pub fn parts(&self) -> &[(Bytes, OnKey)] {
         match self {
             KeyCommand::Each((parts, _)) | KeyCommand::AllNew(parts) => parts,
@@ -77,7 +78,7 @@ impl KeyCommand {
         }
     }
 
-    /// Its keys, with repetitions.
+    /// Returns the command's keys with their kinds of access, possibly with duplicates.
     pub fn uses(&self) -> impl Iterator<Item = (&Bytes, KeyUse)> {
         let replace = KeyUse { may_write: true, needs_value: false };
         let pair = match self {
@@ -88,12 +89,12 @@ impl KeyCommand {
         self.parts().iter().map(|(key, command)| (key, command.key_use())).chain(pair.into_iter().flatten())
     }
 
-    /// The bytes of its keys and values.
+    /// Returns the total size of the command's keys and values, in bytes.
     pub fn bytes(&self) -> usize {
         self.uses().map(|(key, _)| key.len()).chain(self.parts().iter().map(|(_, command)| command.bytes())).sum()
     }
 
-    /// Whether its keys and values are within the limits.
+    /// Checks the command's keys and values against the size limits.
     pub fn check(&self, limits: &Limits) -> Result<(), String> {
         if let KeyCommand::Rename { from, to, .. } | KeyCommand::Copy { from, to, .. } = self {
             Program::check_key(from, limits.key_bytes_max)?;
@@ -103,7 +104,7 @@ impl KeyCommand {
     }
 }
 
-/// Whether these keys and values are within the limits.
+/// Checks the keys and values of single-key commands against the size limits.
 pub(super) fn check_parts(parts: &[(Bytes, OnKey)], limits: &Limits) -> Result<(), String> {
     for (key, command) in parts {
         Program::check_key(key, limits.key_bytes_max)?;
@@ -114,30 +115,31 @@ pub(super) fn check_parts(parts: &[(Bytes, OnKey)], limits: &Limits) -> Result<(
     Ok(())
 }
 
-/// Whether the store can have this key.
+/// Returns whether `key` has a length that the store accepts.
 pub(super) fn is_storable(key: &[u8], limits: &Limits) -> bool {
     (1..=limits.key_bytes_max).contains(&key.len())
 }
 
-/// The keys of a transaction, after its commands so far.
+/// The working copy of a transaction's keys, with the effects of the commands evaluated so far.
 pub(super) struct Draft {
     slots: BTreeMap<Bytes, Slot>,
     pub clock: Clock,
     pub limits: Limits,
-    /// The bytes by which values have grown beyond those of the commands.
+    /// The total bytes by which values have grown beyond the data in the commands, such as the zero padding of
+    /// `SETRANGE`.
     grown: usize,
-    /// The bytes of the values that the changes have now.
+    /// The total size in bytes of the values that would be written if the transaction committed now.
     written: usize,
 }
 
 impl Draft {
-    /// `seen` has all keys of the commands that the store can have.
+    /// Creates a working copy from `seen`, which must contain every key of the commands that the store can hold.
     pub fn new(seen: &BTreeMap<Bytes, Seen>, clock: Clock, limits: &Limits) -> Draft {
         let slots = seen.iter().map(|(key, seen)| (key.clone(), Slot::new(seen))).collect();
         Draft { slots, clock, limits: limits.clone(), grown: 0, written: 0 }
     }
 
-    /// Gives the reply. After a failure the whole transaction must be given up.
+    /// Evaluates a command, and returns its reply. After an `Err`, the whole transaction must be aborted.
     pub fn run(&mut self, command: &KeyCommand) -> Result<Reply, Error> {
         if let Err(why) = command.check(&self.limits) {
             return Ok(Reply::Error(format!("ERR {why}")));
@@ -165,7 +167,8 @@ impl Draft {
         Ok(reply)
     }
 
-    /// Runs `commands` by another clock. A script's `EXPIREAT` must count from the time that its `TIME` shows.
+    /// Runs `commands` with the clock set to `unix_time`. A script's `EXPIREAT` must be relative to the time that its
+    /// `TIME` command returns.
     pub fn at_time<T>(&mut self, unix_time: u64, commands: impl FnOnce(&mut Draft) -> T) -> T {
         let own = std::mem::replace(&mut self.clock.unix, unix_time);
         let result = commands(self);
@@ -173,7 +176,7 @@ impl Draft {
         result
     }
 
-    /// The effect of all commands.
+    /// Returns the net change to each key that the commands have written.
     pub fn changes(self) -> BTreeMap<Bytes, Change> {
         self.slots.into_iter().filter_map(|(key, slot)| Some((key, slot.change()?))).collect()
     }
@@ -200,7 +203,7 @@ impl Draft {
         if may_replace { Reply::OK } else { Reply::Number(is_done.into()) }
     }
 
-    /// Whether it is done.
+    /// Copies the value and TTL of `from` to `to`, and returns whether it did.
     fn copy(&mut self, from: &Bytes, to: &Bytes, may_replace: bool) -> bool {
         let ttl = self.slots[from].ttl();
         let value = self.slots[from].value().filter(|_| may_replace || !self.slots[to].is_there());

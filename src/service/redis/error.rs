@@ -1,9 +1,10 @@
-//! The error reply for each cause. Clients decide by its first word.
+//! Maps errors to Redis error replies. Clients act on the first word of the reply.
 
 use super::resp::Reply;
 use crate::error::{Cause, Error, Outcome};
 
-/// The reply to a command that has failed. It `is_alone` if its client sends nothing else before it has the reply.
+/// Returns the error reply for a failed command. `is_alone` is whether the client waits for this reply before it sends
+/// anything else.
 pub(super) fn reply(error: &Error, is_alone: bool) -> Reply {
     if error.outcome() == Outcome::Unknown {
         return Reply::Error(format!("UNKNOWN the command may have happened: {error}"));
@@ -25,7 +26,8 @@ pub(super) fn reply(error: &Error, is_alone: bool) -> Reply {
         | Cause::DiskFull { .. }
         | Cause::ValueLost
         | Cause::Internal => {
-            // Clients take LOADING for a broken connection, and try again. In a pipeline they would repeat all commands.
+            // Clients treat `LOADING` like a broken connection, and retry. In a pipeline they would resend all
+            // commands, so use `NOTDONE` there.
             let word = if is_alone { "LOADING" } else { "NOTDONE" };
             format!("{word} the command did not happen, and may be tried again: {error}")
         }

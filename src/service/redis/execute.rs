@@ -1,4 +1,4 @@
-//! Runs one command that treats each of its keys on its own.
+//! Runs a single command that operates on each of its keys independently.
 
 use bytes::Bytes;
 
@@ -17,7 +17,7 @@ use crate::{
 };
 
 impl<E: Env> Batch<E> {
-    /// Runs a command on keys. On several keys it is a transaction.
+    /// Runs a command on keys. A command on several keys runs as a transaction.
     pub async fn on_keys(&self, on_keys @ (keys, combine): &OnKeys) -> Result<Held, Halt> {
         keys.iter().try_for_each(|(key, command)| self.front.caller().demand_key(key, command.is_read()))?;
         check_parts(keys, &self.front.limits).map_err(Error::invalid)?;
@@ -26,12 +26,13 @@ impl<E: Env> Batch<E> {
         };
         let mut memory = Share::default();
         let reply = self.on_key(key, command, &mut memory).await?;
-        // A write has counted its reply before it happened, and frees the rest here.
+        // Resize the reservation to the actual reply. A write has already taken effect, with memory reserved
+        // beforehand, so it must not fail here.
         self.count(&mut memory, reply.bytes()).or_else(|halt| if command.is_read() { Err(halt) } else { Ok(()) })?;
         Ok(Held { reply: combine.replies(vec![reply]), memory })
     }
 
-    /// `memory` is for the reply.
+    /// Runs a command on one key. Any memory reserved for the reply is stored in `memory`.
     async fn on_key(&self, key: &Bytes, command: &OnKey, memory: &mut Share) -> Result<Reply, Halt> {
         let Some(op) = command.op(key, || self.clock()) else {
             let command = KeyCommand::Each((vec![(key.clone(), command.clone())], Combine::One));
@@ -52,9 +53,9 @@ impl<E: Env> Batch<E> {
         self.in_time(is_read, work).await
     }
 
-    /// The old value of a write must find memory, since the write cannot be taken back. So memory for the longest value
-    /// is reserved. Where that is scarce the value is read and counted first, and the write depends on its version.
-    /// Gives the reply if the command is done in that way.
+    /// Reserves memory for the old value that `write` returns, since the write cannot be undone if memory runs out
+    /// later. Normally reserves the maximum value size. If memory is scarce, reads the value first, reserves its actual
+    /// size, and writes conditionally on its version. Returns the reply if that has completed the command.
     async fn provide_for_old(&self, write: &Write, memory: &mut Share) -> Result<Option<Reply>, Halt> {
         let (answers, longest) = (&self.front.budget.answers, self.front.limits.value_bytes_max);
         if answers.can_spare(longest) && answers.resize(memory, longest).is_ok() {
@@ -63,7 +64,8 @@ impl<E: Env> Batch<E> {
         let found = fetch(&self.front, &write.key).await?.found;
         let (version, old) = found.map(|found| (found.version, found.value)).unzip();
         let reply = Reply::text_or_nil(old);
-        // Commands before this one may lack memory, and would wait for a reply that cannot leave before theirs.
+        // Take memory only if no other lane is running. Earlier commands might need it, and this reply cannot be sent,
+        // and freed, before theirs.
         let may_take = self.running == 1;
         if !may_take && self.is_counted(reply.bytes()) {
             return Err(Halt::Lacks(reply.bytes()));
@@ -72,7 +74,8 @@ impl<E: Env> Batch<E> {
         if !write.when.holds(version) || self.write_if(version, write.clone()).await? {
             return Ok(Some(reply));
         }
-        // Others write to the key, and might win every race.
+        // The conditional write lost a race, and might lose every retry. Wait for enough memory to write
+        // unconditionally.
         drop(reply);
         *memory = Share::default();
         if !may_take {

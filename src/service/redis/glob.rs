@@ -1,24 +1,26 @@
-//! Patterns of `SCAN` and `KEYS`: `*`, `?`, `[a-z]`, `[^a]`, and a backslash before a letter that stands for itself.
+//! The glob patterns of `SCAN` and `KEYS`: `*`, `?`, `[a-z]`, `[^a]`, and backslash escapes.
 //!
-//! A pattern is an automaton whose states are bits (shift-and). It never goes back in a key, and takes 64 elements of
-//! the pattern in one step.
+//! A pattern is compiled into an automaton with one bit per state (the shift-and algorithm). Matching never backtracks,
+//! and processes 64 pattern elements per machine word.
 
 use std::ops::RangeInclusive;
 
 use crate::{error::Error, types::KeyRange};
 
-/// Bytes of a pattern.
+/// The maximum length of a pattern, in bytes.
 const BYTES_MAX: usize = 16 << 10;
 const LETTERS: usize = 256;
 
-/// In state `n` the first `n` elements have matched. An element takes one letter, so a star is none.
+/// A compiled glob pattern. In state `n`, the first `n` elements have matched. Each element matches exactly one byte,
+/// so `*` is not an element.
 pub(super) struct Pattern {
-    /// The letters with which each matching key begins.
+    /// The literal prefix with which every matching key starts.
     prefix: Vec<u8>,
     elements: usize,
-    /// For each letter, as many words as `stars` has: the states whose next element takes it.
+    /// For each byte value, the bitmap of the states whose next element matches that byte. Each bitmap has the length
+    /// of `stars`.
     takes: Vec<u64>,
-    /// The states with a star, which stay whatever letter comes.
+    /// The bitmap of the states followed by `*`, which stay active on any byte.
     stars: Vec<u64>,
 }
 
@@ -58,12 +60,12 @@ impl Pattern {
         }
     }
 
-    /// A range that has all keys which match, if none is longer than `key_bytes_max`.
+    /// Returns a key range that contains all matching keys of at most `key_bytes_max` bytes.
     pub fn range(&self, key_bytes_max: usize) -> KeyRange {
         KeyRange::of_prefix(&self.prefix[..self.prefix.len().min(key_bytes_max)])
     }
 
-    /// Whether all of `text` matches.
+    /// Returns whether the pattern matches the whole of `text`.
     pub fn matches(&self, text: &[u8]) -> bool {
         if text.len() < self.elements {
             return false;
@@ -87,7 +89,7 @@ impl Pattern {
     }
 }
 
-/// The letters of `pattern` before its first wildcard.
+/// Returns the unescaped bytes of `pattern` before its first wildcard.
 fn literal_prefix(mut pattern: &[u8]) -> Vec<u8> {
     let mut prefix = Vec::new();
     loop {
@@ -101,8 +103,8 @@ fn literal_prefix(mut pattern: &[u8]) -> Vec<u8> {
     }
 }
 
-/// The letters of the class that begins `pattern`, and the rest after it. A class without an end goes on to the end of
-/// the pattern.
+/// Parses the character class at the start of `pattern`, after its `[`. Returns the bytes that it matches, and the rest
+/// of the pattern. An unterminated class extends to the end of the pattern.
 fn class(pattern: &[u8]) -> ([bool; LETTERS], &[u8]) {
     let (is_negated, mut rest) = match pattern {
         [b'^', rest @ ..] => (true, rest),
@@ -133,7 +135,7 @@ mod tests {
         pattern.matches(text)
     }
 
-    /// The definition, for patterns without classes.
+    /// A naive reference matcher, for patterns without character classes.
     fn is_match(pattern: &[u8], text: &[u8]) -> bool {
         match (pattern, text) {
             ([], _) => text.is_empty(),

@@ -1,5 +1,5 @@
-//! `INFO`: the figures of this node under the names that tools for Redis read. A figure that has no meaning here is
-//! left out.
+//! The `INFO` command, which reports this node's statistics under the names that Redis tools expect. Fields that have
+//! no meaning in MatrixKV are omitted.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering},
@@ -16,21 +16,21 @@ use crate::{
     types::Instant,
 };
 
-/// The time for counting keys. The other sections must come also while shards do not answer.
+/// The timeout for counting keys. The other sections must be returned even while shards are unavailable.
 const KEYSPACE_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// The counts of the Redis port.
+/// The statistics of the Redis port, as reported by `INFO`.
 #[derive(Default)]
 pub(super) struct Stats {
     pub began: Instant,
     pub port: u16,
-    /// Connections so far.
+    /// The total number of connections accepted.
     pub connections: AtomicU64,
     pub open: AtomicU64,
     pub commands: AtomicU64,
-    /// Keys that a `GET` or `MGET` outside of a transaction has found.
+    /// The number of keys that `GET` and `MGET` have found, outside of transactions.
     pub hits: AtomicU64,
-    /// Keys that it has not.
+    /// The number of keys that `GET` and `MGET` have not found, outside of transactions.
     pub misses: AtomicU64,
 }
 
@@ -38,7 +38,8 @@ fn names(wanted: &[Bytes], names: &[&str]) -> bool {
     wanted.iter().any(|word| names.iter().any(|name| word.eq_ignore_ascii_case(name.as_bytes())))
 }
 
-/// The sections that are `wanted`. The keys are counted only on demand, since clients send `INFO` when they connect.
+/// Returns the reply to `INFO` with the `wanted` sections. Keys are counted only on explicit request, since clients
+/// send `INFO` whenever they connect.
 pub(super) async fn info<E: Env>(wanted: &[Bytes], front: &Front<E>, stats: &Stats, scripts: &Scripts) -> Reply {
     let is_wanted = |name| wanted.is_empty() || names(wanted, &["all", "default", "everything", name]);
     let mut sections = Vec::from(sections(front, stats, scripts));
@@ -97,7 +98,7 @@ fn sections<E: Env>(front: &Front<E>, stats: &Stats, scripts: &Scripts) -> [(&'s
     ]
 }
 
-/// The line of database 0. There is none without keys, or if they cannot be counted.
+/// Returns the `db0` line of the keyspace section, or `None` if there are no keys or they cannot be counted.
 async fn keyspace<E: Env>(front: &Front<E>) -> Option<String> {
     let mut page = Share::default();
     front.budget.requests.resize(&mut page, all_keys::PAGE_BYTES).ok()?;

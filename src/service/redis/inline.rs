@@ -1,8 +1,9 @@
-//! The words of a request that is typed as one line, with the quotes of `redis-cli`.
+//! Parses inline commands, which are sent as one line of text with the quoting rules of `redis-cli`.
 
 use bytes::Bytes;
 
-/// `None` if a quote is not closed, or a letter follows its end.
+/// Splits a line into arguments. Returns `None` if a quote is not closed, or if a closing quote is not followed by
+/// white space.
 pub(super) fn words(line: &[u8]) -> Option<Vec<Bytes>> {
     let (mut words, mut rest) = (Vec::new(), line.trim_ascii_start());
     while !rest.is_empty() {
@@ -22,7 +23,7 @@ pub(super) fn words(line: &[u8]) -> Option<Vec<Bytes>> {
     Some(words)
 }
 
-/// Adds the letters up to the closing `quote` to `word`, and gives the rest.
+/// Appends the unescaped bytes up to the closing `quote` to `word`, and returns the input after that quote.
 fn quoted<'a>(quote: u8, mut rest: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [u8]> {
     let digit = |letter: &u8| char::from(*letter).to_digit(16).unwrap_or_default() as u8;
     loop {

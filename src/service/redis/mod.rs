@@ -1,17 +1,18 @@
-//! The Redis protocol (RESP 2 and 3) for strings, so that programs in every language have a client. All commands go
-//! through the front, like HTTP requests, and have the same guarantees.
+//! The Redis protocol (RESP2 and RESP3) for string values, which makes a client library available in every language.
+//! All commands pass through the gateway, like HTTP requests, and have the same guarantees.
 //!
 //! Invariants:
-//! - each error says whether the command did not happen or may have. Clients repeat a command after `LOADING`, so only
-//!   a command that did not happen and came alone gets it (workload `commands`);
-//! - a node that closes its port first answers each command that it has begun, since clients send the others again
-//!   (test `each_port_keeps_each_promise`);
-//! - the commands of a connection take effect in their order, see [`pipeline`]. After `UNKNOWN` or `NOTDONE` for a
-//!   write, the later writes that have arrived are refused (test `short_requests_take_little_memory_and_time`);
-//! - a command on named keys is atomic or refused, and so is `MULTI` (check T);
-//! - requests and replies count as memory while they are built, except for a few kilobytes of each connection. A write
-//!   has the memory for its reply before it happens
-//!   (test `pipelines_are_longer_than_the_memory_for_requests_and_replies`).
+//! - each error states whether the command had no effect or may have had one. Clients retry after `LOADING`, so that
+//!   error is returned only for a command that had no effect and was not pipelined (workload `commands`);
+//! - before a node closes its port, it replies to every command that it has started, since clients resend commands
+//!   without a reply (test `each_port_keeps_each_promise`);
+//! - the commands of a connection take effect in order, see [`pipeline`]. After a write fails with `UNKNOWN` or
+//!   `NOTDONE`, the later writes that have already arrived are rejected (test
+//!   `short_requests_take_little_memory_and_time`);
+//! - a command on explicit keys is either atomic or rejected, and so is `MULTI` (check T);
+//! - requests and replies are charged to the memory budget while they are built, except for a few kilobytes per
+//!   connection. A write reserves the memory for its reply before it takes effect (test
+//!   `pipelines_are_longer_than_the_memory_for_requests_and_replies`).
 
 mod all_keys;
 mod batch;

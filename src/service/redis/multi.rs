@@ -1,4 +1,4 @@
-//! The state of a connection before `EXEC`: the commands after `MULTI`, and the keys of `WATCH`.
+//! The state that a connection builds up before `EXEC`: the commands queued by `MULTI`, and the keys of `WATCH`.
 
 use std::collections::BTreeMap;
 
@@ -18,12 +18,12 @@ use crate::{
     wire::{Found, Program, Seen},
 };
 
-/// Commands of a transaction.
+/// The maximum number of commands between `MULTI` and `EXEC`.
 const QUEUE_MAX: usize = 10_000;
-/// Keys and other arguments in all of them.
+/// The maximum total number of keys and other arguments in the commands between `MULTI` and `EXEC`.
 const QUEUE_ARGS_MAX: usize = 65_536;
 
-/// Commands between `MULTI` and `EXEC`.
+/// The commands queued between `MULTI` and `EXEC`.
 #[derive(Default)]
 pub(super) struct Queue {
     commands: Vec<Command>,
@@ -33,9 +33,9 @@ pub(super) struct Queue {
 }
 
 impl Queue {
-    /// Whether the command is within the limits.
+    /// Queues a command, and returns whether the transaction is still within its limits.
     pub fn push(&mut self, command: Command, bytes_max: usize) -> bool {
-        // `EXEC` will run nothing, so the command is not kept.
+        // Do not keep commands for a transaction that `EXEC` is going to abort.
         if !self.is_refused {
             let (args, bytes) = match &command {
                 Command::OnKeys(_, command) => (command.uses().count(), command.bytes()),
@@ -49,7 +49,7 @@ impl Queue {
         self.commands.len() <= QUEUE_MAX && self.args <= QUEUE_ARGS_MAX && self.bytes <= bytes_max
     }
 
-    /// `EXEC` will run nothing.
+    /// Discards the queued commands, and makes `EXEC` abort the transaction.
     pub fn refuse(&mut self) {
         *self = Queue { is_refused: true, ..Queue::default() };
     }
@@ -58,23 +58,24 @@ impl Queue {
         self.bytes + self.args * ARG_MEMORY
     }
 
-    /// `None` if a command was refused.
+    /// Returns the queued commands, or `None` if any command was rejected.
     pub fn into_commands(self) -> Option<Vec<Command>> {
         (!self.is_refused).then_some(self.commands)
     }
 }
 
-/// The keys of `WATCH` as they were then, without their values.
+/// The watched keys, with their state at the time of `WATCH` but without their values.
 #[derive(Default)]
 pub(super) struct Watch {
     seen: Sight,
     memory: usize,
-    /// Whether a `WATCH` has failed. A client that did not wait for that reply relies on its keys.
+    /// Whether a `WATCH` has failed. `EXEC` must then abort, since a pipelining client still assumes that its keys are
+    /// watched.
     is_broken: bool,
 }
 
 impl Watch {
-    /// Watches further keys. A key that is watched already keeps its first state.
+    /// Adds keys to the watched set. A key that is already watched keeps its original state.
     pub async fn add<E: Env>(&mut self, keys: &[Bytes], batch: &Batch<E>) -> Result<(), Error> {
         let keys = || keys.iter().map(stored);
         keys().try_for_each(|key| batch.front.caller().demand_key(&key, true))?;
@@ -87,7 +88,7 @@ impl Watch {
         Ok(())
     }
 
-    /// A `WATCH` has failed, so `EXEC` will run nothing.
+    /// Records that a `WATCH` has failed, which makes `EXEC` abort.
     pub fn fail(&mut self) {
         self.is_broken = true;
     }
@@ -111,7 +112,7 @@ impl Watch {
         self.memory
     }
 
-    /// `None` if a `WATCH` has failed.
+    /// Returns the state of the watched keys, or `None` if a `WATCH` has failed.
     pub fn into_seen(self) -> Option<Sight> {
         (!self.is_broken).then_some(self.seen)
     }

@@ -1,4 +1,5 @@
-//! The names of all commands. Requests are dispatched on them, and each is a probe.
+//! The names of all supported commands. Requests are dispatched by name, and each name is also a probe in the
+//! simulator.
 
 use std::ops::RangeInclusive;
 
@@ -6,11 +7,11 @@ use strum::IntoEnumIterator;
 
 use crate::probe::probe_each;
 
-/// The name of a command, which is read from capitals.
+/// The name of a Redis command, parsed from its upper-case spelling.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display, strum::EnumIter, strum::EnumString)]
 #[strum(serialize_all = "UPPERCASE")]
 pub(super) enum Name {
-    // These take one key.
+    // Commands on one key.
     Get,
     Strlen,
     Type,
@@ -40,7 +41,7 @@ pub(super) enum Name {
     Pexpire,
     ExpireAt,
     PexpireAt,
-    // These take several keys.
+    // Commands on several keys.
     Mget,
     Del,
     Unlink,
@@ -51,19 +52,19 @@ pub(super) enum Name {
     Rename,
     RenameNx,
     Copy,
-    // These concern all keys.
+    // Commands on the whole keyspace.
     DbSize,
     Keys,
     FlushDb,
     FlushAll,
     Scan,
-    // These make transactions.
+    // Transaction commands.
     Multi,
     Discard,
     Exec,
     Watch,
     Unwatch,
-    // These concern scripts.
+    // Scripting commands.
     Eval,
     EvalSha,
     #[strum(serialize = "EVAL_RO")]
@@ -71,7 +72,7 @@ pub(super) enum Name {
     #[strum(serialize = "EVALSHA_RO")]
     EvalShaRo,
     Script,
-    // These concern the connection or the server.
+    // Connection and server commands.
     Ping,
     Echo,
     Hello,
@@ -89,28 +90,28 @@ pub(super) enum Name {
     Role,
     Sentinel,
     Slowlog,
-    /// Any other word.
+    /// Any unsupported command.
     #[strum(disabled)]
     Unknown,
 }
 
-/// Numbers of arguments.
+/// The valid range for a command's number of arguments.
 type Arity = RangeInclusive<usize>;
 
 const ANY: usize = usize::MAX;
 
-/// Each name of a command is shorter.
+/// An upper bound on the length of a command name, in bytes.
 pub(super) const NAME_BYTES_MAX: usize = 32;
 
 impl Name {
-    /// The command whose first word this is.
+    /// Parses a command name, ignoring case. Returns `Unknown` if the command is not supported.
     pub fn of(word: &[u8]) -> Name {
         let word = String::from_utf8_lossy(&word[..word.len().min(NAME_BYTES_MAX)]);
         word.to_ascii_uppercase().parse().unwrap_or(Name::Unknown)
     }
 
-    /// The numbers of arguments that it may have. After `MULTI` any other number spoils the transaction, while a
-    /// command with wrong arguments is queued and fails alone.
+    /// Returns the valid range for the number of arguments. Inside `MULTI`, a wrong number of arguments aborts the
+    /// whole transaction, whereas a command with invalid arguments is queued and fails by itself.
     pub fn arity(self) -> Arity {
         use Name::*;
         match self {
@@ -135,7 +136,7 @@ impl Name {
         matches!(self, Name::DbSize | Name::Keys | Name::FlushDb | Name::FlushAll | Name::Scan)
     }
 
-    /// Its subcommands, each with the numbers of arguments after it.
+    /// Returns the command's subcommands, each with the valid range for the number of arguments that follow it.
     pub fn subcommands(self) -> &'static [(&'static str, Arity)] {
         match self {
             Name::Client => &[

@@ -20,12 +20,12 @@ use crate::{
     wire::{SlowRequest, number},
 };
 
-/// Entries of `SLOWLOG GET` without a count.
+/// The number of entries that `SLOWLOG GET` returns by default.
 const SLOWLOG_COUNT: usize = 10;
-/// Bytes of a client's name that are listed.
+/// The maximum number of bytes of a client's name that `CLIENT LIST` shows.
 const NAME_BYTES_SHOWN: usize = 128;
 
-/// A connection, as of its last requests.
+/// A connection's entry in `CLIENT LIST`, updated after each batch of requests.
 pub(super) struct Listed {
     pub address: String,
     pub began: Instant,
@@ -37,7 +37,7 @@ pub(super) struct Listed {
     pub commands: u64,
 }
 
-/// The open connections by id. Each has a lock of its own, so that they do not wait for each other.
+/// The open connections by id. Each entry has its own lock, so that connections do not contend when they update it.
 #[derive(Default)]
 pub(super) struct Connections(Mutex<BTreeMap<u64, Arc<Mutex<Listed>>>>);
 
@@ -56,7 +56,7 @@ impl Connections {
         lock(&self.0).len()
     }
 
-    /// `CLIENT LIST [TYPE type] [ID id ...]`.
+    /// Handles `CLIENT LIST [TYPE type] [ID id ...]`.
     pub fn list(&self, args: &[Bytes], now: Instant) -> Reply {
         let ids = match args {
             [] => None,
@@ -80,8 +80,8 @@ impl Connections {
 }
 
 impl Listed {
-    /// `CLIENT INFO`. redis-py 5 raises an error unless it has the counts of subscriptions and buffers, which a node
-    /// does not keep.
+    /// Returns the reply to `CLIENT INFO`. The node does not track subscriptions or buffers, but reports placeholders
+    /// for them, since redis-py 5 raises an error if those fields are missing.
     pub fn info(&self, id: u64, now: Instant) -> Reply {
         let uncounted = "sub=0 psub=0 multi=-1 qbuf=0 qbuf-free=0 argv-mem=0 obl=0 oll=0 omem=0 tot-mem=0";
         Reply::text(format!("{} {uncounted}\n", self.line(id, now).trim_end()))
@@ -102,17 +102,17 @@ impl Listed {
     }
 }
 
-/// Clients split a line at spaces, and a field at its equals sign.
+/// Escapes a field value for `CLIENT LIST`. Clients split each line at spaces, and each field at its equals sign.
 fn word(text: &[u8]) -> String {
     text.escape_ascii().to_string().replace(' ', "\\x20").replace('=', "\\x3d")
 }
 
-/// Clients expect a port, and the node does not keep it.
+/// Appends port 0 to `host`. Clients expect a port, but the node does not record it.
 fn with_port(host: &str) -> String {
     if host.contains(':') { format!("[{host}]:0") } else { format!("{host}:0") }
 }
 
-/// `SLOWLOG GET [count]`, `LEN` or `RESET`.
+/// Handles `SLOWLOG GET [count]`, `SLOWLOG LEN` and `SLOWLOG RESET`.
 pub(super) fn slowlog<E: Env>(args: &[Bytes], front: &Front<E>) -> Reply {
     let count = match (&word_of(&args[0])[..], args.get(1).map(|count| number(count))) {
         ("LEN", _) => return Reply::Number(front.slow_requests().len() as i64),

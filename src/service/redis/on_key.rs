@@ -1,4 +1,5 @@
-//! Commands on one key. Most are one operation of the store. All can be evaluated here, on a key that was read.
+//! Commands on a single key. Most map to one store operation, and all can be evaluated locally on a key that has been
+//! read.
 
 use std::cmp::Ordering;
 
@@ -30,7 +31,7 @@ pub(super) enum ExpireIf {
     LimitedAndShorter,
 }
 
-/// The reply to a `SET`.
+/// The kind of reply that a variant of `SET` returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SetReply {
     Ok,
@@ -38,7 +39,7 @@ pub(super) enum SetReply {
     OldValue,
 }
 
-/// The unit in which a TTL is given.
+/// The unit in which a command reports a TTL or an expiry time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Unit {
     Seconds,
@@ -53,9 +54,9 @@ pub(super) enum OnKey {
     Length,
     Exists,
     Type,
-    /// The rest of the TTL.
+    /// `TTL` or `PTTL`, which return the remaining time to live.
     TimeLeft(Unit),
-    /// The Unix time at which the TTL ends.
+    /// `EXPIRETIME` or `PEXPIRETIME`, which return the expiry as Unix time.
     End(Unit),
     Set {
         value: Bytes,
@@ -63,7 +64,7 @@ pub(super) enum OnKey {
         expiry: Expiry,
         reply: SetReply,
     },
-    /// `SET` with `IFEQ`.
+    /// `SET` with `IFEQ`, which writes only if the key has the expected value.
     SetIf {
         expected: Bytes,
         value: Bytes,
@@ -77,11 +78,11 @@ pub(super) enum OnKey {
     Expire(Expiry, ExpireIf),
     Persist,
     Remove,
-    /// `DELIFEQ`.
+    /// `DELIFEQ`, which deletes the key only if it has this value.
     RemoveIf(Bytes),
     GetAndRemove,
     GetAndExpire(Expiry),
-    /// `GETEX` with a wrong time: Redis gives this error only for a key that is there.
+    /// `GETEX` with an invalid expiry, and the error message. Redis returns that error only if the key exists.
     GetAndFail(String),
 }
 
@@ -90,9 +91,10 @@ fn error(why: &str) -> Reply {
 }
 
 impl ExpireIf {
-    /// `new` is `None` for a TTL that is over.
+    /// Returns whether the condition allows replacing the TTL `old` by `new`. `new` is `None` if it has already
+    /// expired.
     fn holds(self, old: Ttl, new: Option<Ttl>, clock: Clock) -> bool {
-        // The comparison is `None` where the key has no TTL.
+        // Compare the new expiry with the old one. The result is `None` if the key has no TTL.
         let order = match (new, old) {
             (Some(Ttl::Until { unix_end: new, .. }), Ttl::Until { unix_end: old, .. }) => Some(new.cmp(&old)),
             _ => millis_left(old, clock).map(|old| new.and_then(|new| millis_left(new, clock)).cmp(&Some(old))),
@@ -109,13 +111,13 @@ impl ExpireIf {
 }
 
 impl OnKey {
-    /// Whether it changes nothing.
+    /// Returns whether the command is read-only.
     pub fn is_read(&self) -> bool {
         use OnKey::*;
         matches!(self, Get | GetRange(..) | Length | Exists | Type | TimeLeft(_) | End(_) | GetAndFail(_))
     }
 
-    /// The use that it makes of its key.
+    /// Returns whether the command may write its key, and whether it needs the key's value.
     pub fn key_use(&self) -> KeyUse {
         use OnKey::*;
         let ignores_value = match self {
@@ -125,12 +127,12 @@ impl OnKey {
         KeyUse { may_write: !self.is_read(), needs_value: !ignores_value }
     }
 
-    /// Whether its reply may depend on the Unix time that a client has named, which a plain read does not give.
+    /// Returns whether the reply may depend on the key's absolute expiry time, which a plain read does not return.
     pub fn needs_unix_end(&self) -> bool {
         matches!(self, OnKey::End(_) | OnKey::Expire(Expiry::At(_), _))
     }
 
-    /// Bytes of the value that it has.
+    /// Returns the total size of the command's value arguments, in bytes.
     pub fn bytes(&self) -> usize {
         match self {
             OnKey::Set { value, .. } | OnKey::SetRange(_, value) | OnKey::Append(value) | OnKey::AddFloat(value) => {
@@ -142,7 +144,7 @@ impl OnKey {
         }
     }
 
-    /// The operation of the store that does it, if there is one.
+    /// Returns the single store operation that implements the command, if there is one.
     pub fn op(&self, key: &Bytes, clock: impl FnOnce() -> Clock) -> Option<Op> {
         use WriteDetail::{Number, OldValue, Version};
         let write = |when, edit, expiry: Expiry, detail| {
@@ -162,14 +164,15 @@ impl OnKey {
             OnKey::Expire(expiry, ExpireIf::Always) => write(When::Present, Edit::Keep, expiry, Number),
             OnKey::Remove => write(When::Present, Edit::Remove, Expiry::Forever, Version),
             OnKey::GetAndRemove => write(When::Present, Edit::Remove, Expiry::Forever, OldValue),
-            // The command writes only a key that has a TTL, which `WATCH` shows.
+            // `GETEX PERSIST` must not write a key that has no TTL, since `WATCH` would notice the write. That requires
+            // reading the key first.
             OnKey::GetAndExpire(Expiry::Forever) => None,
             OnKey::GetAndExpire(expiry) => write(When::Present, Edit::Keep, expiry, OldValue),
             _ => None,
         }
     }
 
-    /// The reply, if [`Self::op`] was answered like this.
+    /// Converts the store's response to [`Self::op`] into the Redis reply.
     pub fn reply(&self, answer: Answer) -> Reply {
         match (self, answer) {
             (OnKey::Get, Answer::Found(found, _)) => Reply::text_or_nil(found.map(|found| found.value)),
@@ -192,7 +195,7 @@ impl OnKey {
         }
     }
 
-    /// The step of a program that does it, if there is one and the reply is short.
+    /// Returns the transaction step that implements the command, if there is one and the command's reply is small.
     pub fn step(&self, key: &Bytes, clock: Clock) -> Option<Step> {
         let (edit, ttl) = match self.clone() {
             OnKey::Set { value, when: When::Always, expiry, reply: SetReply::Ok } => {
@@ -206,7 +209,7 @@ impl OnKey {
         Some(Step::Write(key.clone(), edit, ttl))
     }
 
-    /// The reply, if [`Self::step`] had this result.
+    /// Converts the result of [`Self::step`] into the Redis reply.
     pub fn step_reply(&self, result: Option<StepResult>) -> Reply {
         match (self, result) {
             (OnKey::Set { .. }, Some(_)) => Reply::OK,
@@ -216,7 +219,7 @@ impl OnKey {
         }
     }
 
-    /// Does the command on `slot`, and gives the reply.
+    /// Applies the command to `slot`, and returns the reply.
     pub fn apply(&self, slot: &mut Slot, clock: Clock, value_bytes_max: usize) -> Reply {
         let is_there = slot.is_there();
         match self {
@@ -272,7 +275,7 @@ impl OnKey {
 }
 
 impl Unit {
-    /// The reply of the command `TTL`: -2 for a missing key, -1 for one without a TTL.
+    /// Formats a time in this unit as `TTL` does: -2 for a missing key, and -1 for a key without a TTL.
     fn reply(self, is_there: bool, millis: Option<u64>) -> Reply {
         Reply::Number(match (millis, self) {
             (None, _) if is_there => -1,
@@ -283,7 +286,7 @@ impl Unit {
     }
 }
 
-/// A `SET` whose condition `holds`, or not.
+/// Applies a `SET` if its condition `holds`, and returns the reply.
 fn set(slot: &mut Slot, holds: bool, value: &Bytes, ttl: Option<Ttl>, reply: SetReply) -> Reply {
     let old = slot.value().cloned();
     if holds {
@@ -297,7 +300,7 @@ fn set(slot: &mut Slot, holds: bool, value: &Bytes, ttl: Option<Ttl>, reply: Set
     }
 }
 
-/// Whether the key had a TTL.
+/// Removes the key's TTL, and returns whether it had one.
 fn persist(slot: &mut Slot) -> bool {
     let had_ttl = slot.ttl() != Ttl::Forever;
     if had_ttl {
@@ -307,7 +310,7 @@ fn persist(slot: &mut Slot) -> bool {
 }
 
 fn add(slot: &mut Slot, by: i64, value_bytes_max: usize) -> Reply {
-    // The start of a long value shows that it is no integer.
+    // Parse only a prefix, which is enough to show that a long value is not an integer.
     let digits = slot.value().map(|value| value.slice(..value.len().min(INTEGER_BYTES_MAX + 1)));
     match Edit::Add(by).result(digits.as_ref(), value_bytes_max as u64) {
         Ok((value, sum)) => {
@@ -321,7 +324,7 @@ fn add(slot: &mut Slot, by: i64, value_bytes_max: usize) -> Reply {
 fn write_at(slot: &mut Slot, at: usize, part: &[u8], value_bytes_max: usize) -> Reply {
     let length = slot.length().max(at.saturating_add(part.len()));
     if length > value_bytes_max {
-        // Clients know the words of Redis.
+        // Include the Redis wording, which clients recognise.
         let why = "string exceeds maximum allowed size";
         return error(&format!("value: {length} bytes; 0 to {value_bytes_max} are valid ({why})"));
     }
@@ -329,7 +332,7 @@ fn write_at(slot: &mut Slot, at: usize, part: &[u8], value_bytes_max: usize) -> 
     Reply::Number(length as i64)
 }
 
-/// The bytes between two places, both included; from the end where they are negative.
+/// Returns the bytes from offset `from` to offset `to`, inclusive. Negative offsets count from the end.
 fn range(value: &[u8], from: i64, to: i64) -> Bytes {
     let length = value.len() as i64;
     let place = |at: i64| if at < 0 { (length + at).max(0) } else { at };
@@ -337,7 +340,7 @@ fn range(value: &[u8], from: i64, to: i64) -> Bytes {
     if first > last || to < from && from < 0 {
         return Bytes::new();
     }
-    // A slice would keep the whole value in memory.
+    // Copy the bytes, since a slice would keep the whole value in memory.
     Bytes::copy_from_slice(&value[first as usize..=last as usize])
 }
 

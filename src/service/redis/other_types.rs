@@ -1,6 +1,7 @@
-//! The commands of Redis's other types. MatrixKV does not have them, and their error says why.
+//! The commands of the Redis data types that MatrixKV does not support, listed so that the error message can explain
+//! why they are missing.
 
-/// Each type with its commands.
+/// Each unsupported data type, with its commands separated by spaces.
 const TYPES: [(&str, &str); 8] = [
     (
         "hashes",
@@ -33,7 +34,7 @@ const TYPES: [(&str, &str); 8] = [
     ("pub/sub", "PSUBSCRIBE PUBLISH PUBSUB PUNSUBSCRIBE SPUBLISH SSUBSCRIBE SUBSCRIBE SUNSUBSCRIBE UNSUBSCRIBE"),
 ];
 
-/// The reason why there is no `command`, if it belongs to another type.
+/// Returns an explanation for the error message if `command` belongs to an unsupported data type.
 pub(super) fn why_missing(command: &[u8]) -> Option<String> {
     let is_command = |known: &str| known.as_bytes().eq_ignore_ascii_case(command);
     let (name, _) = TYPES.iter().find(|(_, commands)| commands.split(' ').any(is_command))?;

@@ -1,4 +1,4 @@
-//! Replies as bytes, on their way to the client. A long value is not copied.
+//! The buffer for encoded replies. Large values are referenced rather than copied.
 
 use std::collections::VecDeque;
 
@@ -6,14 +6,15 @@ use bytes::{Buf, Bytes, BytesMut};
 
 use crate::threshold::{Threshold, threshold};
 
-/// Bytes from which a text is a part of its own, and at which a part of shorter ones ends.
+/// The chunk size of the output buffer, in bytes. A bulk string of at least this size becomes a chunk of its own,
+/// without being copied.
 const PART_BYTES: Threshold<usize> = threshold!("redis-reply-part-bytes", 32 << 10);
 
-/// The bytes that are not written yet.
+/// Encoded replies that have not been written to the socket yet.
 #[derive(Default)]
 pub(super) struct Output {
     parts: VecDeque<Bytes>,
-    /// The bytes after all parts.
+    /// The chunk being filled, which follows all of `parts`.
     tail: BytesMut,
     bytes: usize,
 }
@@ -23,12 +24,12 @@ impl Output {
         self.bytes
     }
 
-    /// Adds a line that begins with `kind`.
+    /// Appends a RESP line that starts with the type byte `kind`.
     pub fn line(&mut self, kind: u8, line: &str) {
         [&[kind], line.as_bytes(), b"\r\n"].into_iter().for_each(|bytes| self.copy(bytes));
     }
 
-    /// Adds a text with its length.
+    /// Appends a RESP bulk string.
     pub fn text(&mut self, text: Bytes) {
         self.line(b'$', &text.len().to_string());
         if text.len() < PART_BYTES.get() {
@@ -53,12 +54,12 @@ impl Output {
         self.parts.extend(Some(std::mem::take(&mut self.tail).freeze()).filter(|part| !part.is_empty()));
     }
 
-    /// The next bytes to write; none if all are written.
+    /// Returns the next bytes to write, or an empty slice if everything has been written.
     pub fn next(&self) -> &[u8] {
         self.parts.front().map_or(&self.tail, |part| part)
     }
 
-    /// So many bytes of [`Self::next`] are written.
+    /// Consumes `bytes` bytes of the slice returned by [`Self::next`].
     pub fn advance(&mut self, bytes: usize) {
         self.bytes -= bytes;
         match self.parts.front_mut() {

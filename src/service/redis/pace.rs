@@ -1,4 +1,5 @@
-//! Adapts the length of a connection's [stretches](super::pipeline) to the contention that they meet.
+//! Adapts the size of a connection's [command groups](super::pipeline), which each run atomically, to the contention
+//! that they encounter.
 
 use std::time::Duration;
 
@@ -8,28 +9,32 @@ use crate::{
     wire::KEYS_MAX,
 };
 
-/// Keys of the longest stretch.
+/// The maximum number of keys in a group of pipelined commands.
 const STRETCH_KEYS_MAX: Threshold<usize> = threshold!("pipeline-stretch-keys", KEYS_MAX);
-/// Keys of the stretch after one that has failed, at most. Halving alone would lock hundreds of keys in vain, several
-/// times in a row.
+/// The maximum number of keys in the command group that follows a failed one. Halving alone would needlessly lock
+/// hundreds of keys several times in a row.
 const KEYS_AFTER_FAILURE_MAX: usize = 16;
-/// A command whose stretches have failed for this time runs alone, while most of its time is left.
+/// How long a command may be retried together with others. After that it runs alone, with most of its timeout still
+/// left.
 const RETRY_TIME: Duration = Duration::from_millis(500);
-/// A stretch across shards that takes this long is halved, before the next one runs out of time.
+/// The duration of a multi-shard command group at which its size limit is halved, so that the next one does not time
+/// out.
 const SLOW_COMMIT: Duration = Duration::from_millis(1250);
-/// A success adds this part to the limit within a shard, where a failure wastes one request.
+/// After a success, the key limit within one shard grows by one part in this many. Growth is fast, since a failure
+/// there wastes only one request.
 const GROWTH_WITHIN_SHARD: usize = 4;
-/// The same across shards, where a failure wastes locks too. About one try in twelve then meets a conflict.
+/// After a success, the key limit across shards grows by one part in this many. Growth is slow, since a failure also
+/// wastes locks. At this rate, about one attempt in twelve conflicts under contention.
 const GROWTH_ACROSS_SHARDS: usize = 16;
-/// A limit counts in these fractions of a key, so that a low one can grow slowly.
+/// The fixed-point scale of a key limit. Counting fractions of a key lets a low limit grow slowly.
 const FRACTIONS: usize = 64;
 
-/// `redis.pipeline-order`: the commands of a connection that keep their order.
+/// The setting `redis.pipeline-order`, which specifies which commands of a connection keep their order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Order {
-    /// All of them.
+    /// All commands of a connection take effect in order.
     Connection,
-    /// Those that have a key in the same shard.
+    /// Only commands that have keys in the same shard take effect in order.
     Shard,
 }
 
@@ -39,18 +44,18 @@ impl Order {
     }
 }
 
-/// The first commands of a lane, which take effect together.
+/// A group of consecutive pipelined commands that take effect atomically.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Stretch {
     pub commands: usize,
-    /// Their keys, with repetitions.
+    /// The number of keys in the commands, counting duplicates.
     pub keys: usize,
     pub is_one_shard: bool,
-    /// Whether they may write a key several times.
+    /// Whether the commands may write the same key more than once.
     pub rewrites: bool,
 }
 
-/// How a connection runs its pipelines.
+/// A connection's pipeline order, and its adaptive limits on the number of keys in a command group.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Pace {
     pub order: Order,
@@ -58,7 +63,7 @@ pub(super) struct Pace {
     across_shards: Limit,
 }
 
-/// The keys that a stretch may have, in [`FRACTIONS`].
+/// The maximum number of keys in a command group, multiplied by [`FRACTIONS`].
 #[derive(Clone, Copy, Debug)]
 struct Limit(usize);
 
@@ -78,14 +83,15 @@ impl Pace {
         Pace { order, within_shard: longest, across_shards: longest }
     }
 
-    /// The keys that the next stretch may have.
+    /// Returns the maximum number of keys in the next command group.
     pub fn keys_max(&self, is_one_shard: bool) -> usize {
         let limit = if is_one_shard { self.within_shard } else { self.across_shards };
         limit.0 / FRACTIONS
     }
 
-    /// Learns from stretches that ran at once, each with the number of its commands that were answered. The first
-    /// command has `waited` so long. After a stretch without an answer the next one is shorter, so its retries end.
+    /// Adjusts the limits after a round of concurrent command groups, each given with the number of its commands that
+    /// completed. `waited` is how long the first command has been waiting. A group that completed no command makes the
+    /// next one smaller, so retries terminate.
     pub fn adapt(&mut self, tries: impl Iterator<Item = (Stretch, usize)>, waited: Duration) {
         self.within_shard.grow(GROWTH_WITHIN_SHARD);
         self.across_shards.grow(GROWTH_ACROSS_SHARDS);
@@ -107,7 +113,7 @@ impl Pace {
 mod tests {
     use super::*;
 
-    /// The limit across shards after a stretch of that length.
+    /// Simulates a multi-shard command group of the maximum size, and returns the new limit.
     fn after(pace: &mut Pace, succeeds: bool, waited: Duration) -> usize {
         let keys = pace.keys_max(false);
         let stretch = Stretch { commands: keys, keys, is_one_shard: false, rewrites: false };

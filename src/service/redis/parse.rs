@@ -1,4 +1,4 @@
-//! Reads commands. Errors have the words of Redis, since clients and their tests know them.
+//! Parses requests into commands. Error messages match those of Redis, since clients and their tests depend on them.
 
 use std::{collections::BTreeMap, fmt::Display};
 
@@ -14,16 +14,17 @@ use super::{
 use crate::wire::{Ttl, When, number};
 
 const WORD_BYTES_MAX: usize = 64;
-/// Bytes of a wrong request that its error shows.
+/// The maximum number of bytes of an invalid request that its error message quotes.
 const SHOWN_BYTES_MAX: usize = 128;
 
 /// A command with a valid number of arguments.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Command {
     OnKeys(Name, KeyCommand),
-    /// A command on keys with a wrong argument, and its error.
+    /// A command on keys that has an invalid argument, with the error message.
     Invalid(String),
-    /// Any other, with its arguments. Those of [`Name::Unknown`] begin with its first word.
+    /// A command without key arguments, or a script or `WATCH`, with its arguments. For [`Name::Unknown`], the list
+    /// starts with the command name.
     Other(Name, Vec<Bytes>),
 }
 
@@ -35,11 +36,11 @@ pub(super) const NO_INTEGER: &str = "ERR value is not an integer or out of range
 struct Args<'a> {
     name: Name,
     args: &'a [Bytes],
-    /// Milliseconds since 1970.
+    /// The current Unix time in milliseconds.
     now: u64,
 }
 
-/// The command with these arguments, the first of which is its name. `now` is the Unix time in milliseconds.
+/// Parses a request, whose first element is the command name. `now` is the Unix time in milliseconds.
 pub(super) fn parse(request: &[Bytes], now: u64) -> Result<Command, String> {
     let (word, args) = request.split_first().ok_or("ERR empty command")?;
     let Ok(name) = word_of(word).parse::<Name>() else { return Ok(Command::Other(Name::Unknown, request.to_vec())) };
@@ -70,7 +71,7 @@ pub(super) fn wrong_number(name: impl Display) -> String {
     format!("ERR wrong number of arguments for '{}' command", name.to_string().to_ascii_lowercase())
 }
 
-/// The error of a request whose first word is no command.
+/// Returns the error message for an unknown command.
 pub(super) fn unknown(request: &[Bytes]) -> String {
     let mut args = String::new();
     for arg in &request[1..] {
@@ -78,17 +79,18 @@ pub(super) fn unknown(request: &[Bytes]) -> String {
             args += &format!("'{}' ", shown(arg, SHOWN_BYTES_MAX - args.len()));
         }
     }
-    // Clients recognise the words of Redis, so the reason comes after them.
+    // Append our explanation at the end, since clients recognise the error by the Redis wording.
     let why = super::other_types::why_missing(&request[0]).unwrap_or_default();
     format!("ERR unknown command '{}', with args beginning with: {args}{why}", shown(&request[0], SHOWN_BYTES_MAX))
 }
 
-/// The start of an argument, for an error. No letter of it controls a terminal.
+/// Returns a prefix of `arg` for quoting in an error message. Control characters are replaced, so that they cannot
+/// affect a terminal.
 pub(super) fn shown(arg: &[u8], bytes_max: usize) -> String {
     String::from_utf8_lossy(&arg[..arg.len().min(bytes_max)]).replace(char::is_control, " ")
 }
 
-/// A name or an option in capitals. None of them is long, so a long argument is cut.
+/// Converts a command name or an option to upper case. Long arguments are truncated, since no valid name is long.
 pub(super) fn word_of(arg: &Bytes) -> String {
     String::from_utf8_lossy(&arg[..arg.len().min(WORD_BYTES_MAX)]).to_ascii_uppercase()
 }
@@ -97,18 +99,18 @@ pub(super) fn integer(text: &Bytes) -> Result<i64, String> {
     number(text).ok_or_else(|| NO_INTEGER.to_owned())
 }
 
-/// Whether this is the number of the only database.
+/// Returns an error unless `text` is 0, the index of the only database.
 pub(super) fn check_database(text: &Bytes) -> Result<(), String> {
     if integer(text)? == 0 { Ok(()) } else { Err(NO_DATABASE.into()) }
 }
 
 impl Args<'_> {
-    /// The first `N` arguments, and the options after them.
+    /// Splits the arguments into the first `N` and the options that follow.
     fn split<const N: usize>(&self) -> (&[Bytes; N], &[Bytes]) {
         self.args.split_first_chunk().expect("the number of arguments is checked")
     }
 
-    /// `None` if it is no command on keys.
+    /// Parses a command on keys. Returns `None` for any other command.
     fn on_keys(&self) -> Result<Option<KeyCommand>, String> {
         let each = |on_key: OnKey, combine| {
             KeyCommand::Each((self.args.iter().map(|key| (stored(key), on_key.clone())).collect(), combine))
@@ -131,7 +133,7 @@ impl Args<'_> {
         }))
     }
 
-    /// Keys with their values. The last value of a key counts.
+    /// Parses the key-value pairs of `MSET` or `MSETNX`. If a key is repeated, its last value wins.
     fn pairs(&self) -> Result<Vec<(Bytes, OnKey)>, String> {
         let (pairs, rest) = self.args.as_chunks::<2>();
         let set = |[key, value]: &[Bytes; 2]| (stored(key), set(value, When::Always, Expiry::Forever, SetReply::Ok));
@@ -139,7 +141,7 @@ impl Args<'_> {
         if rest.is_empty() { Ok(pairs.into_iter().collect()) } else { Err(wrong_number(self.name)) }
     }
 
-    /// `COPY from to [DB 0] [REPLACE]`.
+    /// Parses `COPY from to [DB 0] [REPLACE]`.
     fn copy(&self) -> Result<KeyCommand, String> {
         let ([from, to], options) = self.split();
         let (mut options, mut may_replace) = (options.iter(), false);
@@ -157,7 +159,7 @@ impl Args<'_> {
         Ok(KeyCommand::Copy { from, to, may_replace })
     }
 
-    /// A TTL in these words: `EX`, `PX`, `EXAT` or `PXAT`.
+    /// Parses an expiry. `unit` is `EX`, `PX`, `EXAT` or `PXAT`.
     fn expiry(&self, unit: &str, length: &Bytes) -> Result<Expiry, String> {
         let length = integer(length)?;
         let invalid = || format!("ERR invalid expire time in '{}' command", self.name.to_string().to_ascii_lowercase());
@@ -173,7 +175,7 @@ impl Args<'_> {
         }
     }
 
-    /// A command whose only key is its first argument; `None` if it is another one.
+    /// Parses a command whose only key is its first argument. Returns `None` for any other command.
     fn on_one_key(&self) -> Result<Option<OnKey>, String> {
         Ok(Some(match (self.name, self.args) {
             (Name::Get, _) => OnKey::Get,
@@ -261,7 +263,7 @@ impl Args<'_> {
             [true, ..] => return Err("ERR NX and XX, GT or LT options at the same time are not compatible".into()),
             [_, _, true, true] => return Err("ERR GT and LT options at the same time are not compatible".into()),
             [_, true, false, false] => ExpireIf::Limited,
-            // A key without a TTL has the longest one.
+            // A key without a TTL counts as having an infinite one, so `XX` adds nothing to `GT`.
             [_, _, true, false] => ExpireIf::Longer,
             [_, false, false, true] => ExpireIf::Shorter,
             [_, true, false, true] => ExpireIf::LimitedAndShorter,
@@ -270,8 +272,8 @@ impl Args<'_> {
     }
 }
 
-/// Reads an option on the TTL into `timing`: a unit with its length, or the word `plain`. A command may repeat
-/// such an option, but not mix two.
+/// Parses a TTL option into `timing`: either a unit followed by its value, or the keyword given as `plain`. A command
+/// may repeat the same TTL option, but not combine different ones.
 fn read_timing<'a>(
     timing: &mut Option<(String, Option<&'a Bytes>)>,
     word: &str,

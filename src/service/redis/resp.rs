@@ -1,4 +1,4 @@
-//! Requests and replies as bytes.
+//! The RESP wire format: parses requests and encodes replies.
 
 use std::borrow::Cow;
 
@@ -11,34 +11,36 @@ use super::{
 };
 use crate::wire::number;
 
-/// Arguments of one request. One that announces more is refused at once, instead of being skipped.
+/// The maximum number of arguments that a request may announce. A higher count is a protocol error, so the request is
+/// not even skipped.
 const ARGS_MAX: i64 = 1 << 20;
-/// Bytes of one argument. A longer one cannot even be skipped.
+/// The maximum length in bytes that an argument may announce. A greater length is a protocol error, so the request is
+/// not even skipped.
 const ARG_BYTES_MAX: i64 = 512 << 20;
-/// Bytes of a line, such as a length, or a typed request.
+/// The maximum length in bytes of a line, such as a length header or an inline command.
 const LINE_BYTES_MAX: usize = 64 << 10;
 
-/// Memory of an argument beside its bytes, about: its place in the command, and that of its result.
+/// The estimated memory overhead of an argument in bytes, for its entry in the command and for its result.
 pub(super) const ARG_MEMORY: usize = 192;
 
-/// Bytes that an item of a list takes on its way to the client, about.
+/// The estimated overhead in bytes of each list item in a reply.
 pub(super) const ITEM_BYTES: usize = 16;
 
-/// The size of a request at most.
+/// The size limits for one request.
 #[derive(Clone, Copy)]
 pub(super) struct Allowed {
-    /// Of all arguments together.
+    /// The maximum total size of the arguments, in bytes.
     pub bytes: usize,
     pub args: usize,
 }
 
-/// Bytes that are no request. The connection is closed, since the start of the next one is unknown.
+/// A protocol error. The connection must be closed, since the start of the next request is unknown.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("Protocol error: {0}")]
 pub(super) struct Malformed(String);
 
-/// Whether an inline request is the first line of an HTTP request. A web page can choose its method and its path, as in
-/// `DEL /key HTTP/1.1`, so the line must not run as a command.
+/// Returns whether an inline command is really the request line of an HTTP request. A web page can choose the method
+/// and the path, as in `DEL /key HTTP/1.1`, so such a line must not be executed.
 fn is_http(line: &[u8]) -> bool {
     let words = Vec::from_iter(line.trim_ascii_end().splitn(4, |byte| *byte == b' '));
     matches!(words[..], [_, [b'/', ..], b"HTTP/1.0" | b"HTTP/1.1"])
@@ -48,70 +50,70 @@ fn malformed(why: impl Into<String>) -> Malformed {
     Malformed(why.into())
 }
 
-/// A request that has arrived.
+/// A request that has been received completely.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Request {
     /// A command with its arguments.
     Args(Vec<Bytes>),
-    /// A command whose arguments were dropped.
+    /// A command whose arguments were discarded, with the reason.
     Skipped(Name, Skip),
 }
 
-/// The reason why a request is skipped.
+/// The reason why a request's arguments are discarded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Skip {
-    /// It has more bytes or arguments than are valid.
+    /// The request exceeds the limit on bytes or arguments.
     TooLong,
-    /// The node has no memory for it.
+    /// The node has no free memory for the request.
     NoMemory,
 }
 
 impl Request {
-    /// Drops the arguments.
+    /// Discards the arguments, keeping only the command name.
     pub fn skip(self, why: Skip) -> Request {
         let Request::Args(args) = &self else { return self };
         Request::Skipped(args.first().map_or(Name::Unknown, |word| Name::of(word)), why)
     }
 
-    /// The memory that it takes until it is answered.
+    /// Returns the estimated memory in bytes that the request occupies until it has a reply.
     pub fn memory(&self) -> usize {
         let Request::Args(args) = self else { return ARG_MEMORY };
         args.iter().map(|arg| ARG_MEMORY + arg.len()).sum()
     }
 }
 
-/// A request that is arriving.
+/// An incremental request parser, which holds the partly received request.
 #[derive(Default)]
 pub(super) struct Reader {
     args: Vec<Bytes>,
-    /// The number of arguments to come.
+    /// The number of arguments that have not been received yet.
     missing: usize,
-    /// The bytes of the next one that are still to come, with its line end, once its length is known.
+    /// The remaining bytes of the current argument, including its CRLF, or `None` until its length has been read.
     left: Option<usize>,
-    /// The bytes of the next one that have arrived.
+    /// The bytes of the current argument received so far.
     part: Vec<u8>,
-    /// The sum of the lengths so far.
+    /// The total length in bytes of the arguments announced so far.
     bytes: usize,
-    /// The memory of `args`.
+    /// The estimated memory used by `args`, in bytes.
     memory: usize,
-    /// The reason, if the request is being skipped.
+    /// The reason why the current request is being discarded, if it is.
     skipped: Option<Skip>,
-    /// The command of a request that is being skipped, once its first argument has arrived.
+    /// The command name of a request that is being discarded, once its first argument has arrived.
     name: Option<Name>,
 }
 
 impl Reader {
-    /// Whether a part of a request has arrived.
+    /// Returns whether a request has been partly received, and some of its arguments are still missing.
     pub fn is_waiting(&self) -> bool {
         self.missing > 0
     }
 
-    /// The memory of the request that is not complete.
+    /// Returns the estimated memory in bytes used by the partly received request.
     pub fn memory(&self) -> usize {
         self.memory + self.part.len()
     }
 
-    /// Drops the request that is arriving, except for the name of its command.
+    /// Discards the partly received request and its remaining arguments, keeping only the command name.
     pub fn skip(&mut self, why: Skip) {
         if self.is_waiting() && self.skipped.is_none() {
             self.name = self.args.first().map(|word| Name::of(word));
@@ -120,7 +122,8 @@ impl Reader {
         }
     }
 
-    /// Takes the next request out of `input`; `None` until more has arrived.
+    /// Consumes `input` up to the end of the next request, and returns that request. Returns `None` if more input is
+    /// needed.
     pub fn next(&mut self, input: &mut BytesMut, allowed: Allowed) -> Result<Option<Request>, Malformed> {
         while self.missing == 0 {
             let Some(line) = line(input)? else { return Ok(None) };
@@ -157,7 +160,7 @@ impl Reader {
         }))
     }
 
-    /// Whether the next argument has arrived.
+    /// Consumes the bytes of the current argument from `input`, and returns whether the argument is complete.
     fn read_arg(&mut self, input: &mut BytesMut, bytes_max: usize) -> Result<bool, Malformed> {
         let left = match self.left {
             Some(left) => left,
@@ -195,7 +198,8 @@ impl Reader {
         Ok(self.left.is_none())
     }
 
-    /// Adds some of the `missing` bytes of an argument. Its memory grows as they arrive, and ends at its length.
+    /// Appends `bytes` to the current argument, which still lacks `missing` bytes. The buffer grows only as data
+    /// arrives, and never beyond the argument's length.
     fn keep(&mut self, bytes: &[u8], missing: usize) {
         if self.part.len() + bytes.len() > self.part.capacity() {
             self.part.reserve_exact(missing.min(bytes.len() + 3 * self.part.len()));
@@ -204,7 +208,7 @@ impl Reader {
     }
 }
 
-/// Takes out a line without its end.
+/// Removes the next line from `input`, and returns it without its terminator. Returns `None` if the line is incomplete.
 fn line(input: &mut BytesMut) -> Result<Option<BytesMut>, Malformed> {
     let Some(end) = input.iter().take(LINE_BYTES_MAX).position(|byte| *byte == b'\n') else {
         let is_long = input.len() >= LINE_BYTES_MAX;
@@ -218,17 +222,17 @@ fn line(input: &mut BytesMut) -> Result<Option<BytesMut>, Malformed> {
     Ok(Some(line))
 }
 
-/// A reply.
+/// A RESP reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Reply {
-    /// A word such as `OK`.
+    /// A simple string, such as `OK`.
     Status(Cow<'static, str>),
-    /// An error. Its first word is its name.
+    /// An error message, whose first word is the error code.
     Error(String),
     Number(i64),
     Text(Bytes),
     Nil,
-    /// In place of a list.
+    /// The null array, which RESP2 encodes differently from the null string.
     NilList,
     List(Vec<Reply>),
     Map(Vec<(Reply, Reply)>),
@@ -249,7 +253,7 @@ impl Reply {
         text.map_or(Reply::Nil, Reply::Text)
     }
 
-    /// Bytes of all texts in it, and some for each item of a list.
+    /// Returns the approximate size of the reply in bytes: the length of its strings, plus an overhead per list item.
     pub fn bytes(&self) -> usize {
         match self {
             Reply::Text(text) => text.len(),
@@ -260,12 +264,12 @@ impl Reply {
         }
     }
 
-    /// Writes the reply in version 2 or 3 of the protocol.
+    /// Encodes the reply in RESP2 or RESP3, according to `version`.
     pub fn write(self, version: u8, out: &mut Output) {
         let is_new = version == 3;
         match self {
             Reply::Status(Cow::Borrowed(word)) => out.line(b'+', word),
-            // A line end would begin another reply.
+            // Replace line breaks, which the client would parse as the start of another reply.
             Reply::Status(text) => out.line(b'+', &text.replace(['\r', '\n'], " ")),
             Reply::Error(why) => out.line(b'-', &why.replace(['\r', '\n'], " ")),
             Reply::Number(number) => out.line(b':', &number.to_string()),

@@ -1,5 +1,6 @@
-//! The commands by which clients of Redis Sentinel find their server. Any node takes any command, so each one names
-//! itself while it can serve. A client that gets no answer, or no address, asks the next node of its list.
+//! The Redis Sentinel commands with which clients discover their server. Every node accepts every command, so each node
+//! reports itself as the master while it can serve. A client that gets no reply, or no address, tries the next node in
+//! its list.
 
 use std::net::IpAddr;
 
@@ -8,7 +9,7 @@ use bytes::Bytes;
 use super::{parse::word_of, resp::Reply};
 use crate::{env::Env, front::Front};
 
-/// The name under which clients ask for the cluster.
+/// The master name under which Sentinel clients look up the cluster.
 const SERVICE: &str = "matrixkv";
 
 /// A host and a port at which clients reach the Redis port of this node.
@@ -28,16 +29,17 @@ impl Address {
     }
 }
 
-/// The addresses that this node names.
+/// The addresses that this node may report to Sentinel clients.
 pub(super) struct Addresses {
-    /// The port that is bound.
+    /// The address on which the Redis port is listening.
     pub direct: Address,
-    /// `redis.advertise-addr`.
+    /// The address configured as `redis.advertise-addr`, if any.
     advertised: Option<Address>,
 }
 
 impl Addresses {
-    /// Where the port is `bound` to all interfaces, its host is that of the address which other nodes use.
+    /// Determines the addresses to report. If the port is `bound` to all interfaces, the host is taken from
+    /// `for_nodes`, the address that other nodes use.
     pub fn new(bound: &str, for_nodes: &str, advertised: Option<&str>) -> Addresses {
         let mut direct = Address::parse(bound);
         if direct.host.is_empty() || direct.host.parse::<IpAddr>().is_ok_and(|host| host.is_unspecified()) {
@@ -46,7 +48,9 @@ impl Addresses {
         Addresses { direct, advertised: advertised.map(Address::parse) }
     }
 
-    /// A port that Docker publishes on the loopback of its machine is of no use to other containers.
+    /// Returns the address to report to this client. A client on the local subnet gets the direct address instead of an
+    /// advertised loopback address, since other containers cannot reach a port that Docker publishes on the host's
+    /// loopback interface.
     fn for_client<E: Env>(&self, front: &Front<E>) -> &Address {
         match &self.advertised {
             Some(advertised) if advertised.is_loopback() && front.env.is_neighbour(front.client_address()) => {
@@ -58,12 +62,12 @@ impl Addresses {
     }
 }
 
-/// `ROLE`.
+/// Returns the reply to `ROLE`.
 pub(super) fn role() -> Reply {
     Reply::List(vec![Reply::text("master"), Reply::Number(0), Reply::List(Vec::new())])
 }
 
-/// `SENTINEL` with a subcommand.
+/// Handles the subcommands of `SENTINEL`.
 pub(super) async fn sentinel<E: Env>(args: &[Bytes], addresses: &Addresses, front: &Front<E>) -> Reply {
     let address = addresses.for_client(front);
     let is_known = args.get(1).is_none_or(|name| name == SERVICE);
@@ -75,7 +79,7 @@ pub(super) async fn sentinel<E: Env>(args: &[Bytes], addresses: &Addresses, fron
         _ if !is_known => Reply::Error("ERR No such master with that name".into()),
         "MASTERS" => Reply::List(vec![master(address, serves(front).await)]),
         "MASTER" => master(address, serves(front).await),
-        // A node does not know the Redis ports of the others.
+        // List no replicas or sentinels, since a node does not know the Redis ports of other nodes.
         _ => Reply::List(Vec::new()),
     }
 }

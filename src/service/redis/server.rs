@@ -1,4 +1,4 @@
-//! Replies about the server and the connection, as clients ask for them when they connect.
+//! Simple commands about the server and the connection, which clients typically send when they connect.
 
 use std::time::Duration;
 
@@ -10,12 +10,12 @@ use super::{
     resp::Reply,
 };
 
-/// The version of Redis whose commands are known. Clients ask for it before they use newer ones.
+/// The Redis version reported to clients, which check it before they use newer commands.
 pub(super) const REDIS_VERSION: &str = "7.0.0";
-/// The same version with a byte for each part.
+/// The reported Redis version as a number, with one byte per component.
 pub(super) const REDIS_VERSION_NUMBER: u32 = 0x07_00_00;
 
-/// The reply to a command that needs nothing but the Unix time; `None` for any other.
+/// Executes a command that needs no state other than the Unix time. Returns `None` for any other command.
 pub(super) fn plain(name: Name, args: &[Bytes], now: Duration) -> Option<Reply> {
     Some(match (name, args) {
         (Name::Ping, []) => Reply::status("PONG"),
@@ -29,7 +29,7 @@ pub(super) fn plain(name: Name, args: &[Bytes], now: Duration) -> Option<Reply> 
     })
 }
 
-/// `HELLO`.
+/// Returns the reply to `HELLO`.
 pub(super) fn hello(protocol: u8, client: u64) -> Reply {
     let text = |text: &str| Reply::text(text);
     Reply::Map(vec![
@@ -43,7 +43,8 @@ pub(super) fn hello(protocol: u8, client: u64) -> Reply {
     ])
 }
 
-/// `COMMAND` with its subcommands: clients complete names with it, and do without.
+/// Returns an empty reply to `COMMAND` and its subcommands. Clients use it to complete command names, and work without
+/// it.
 pub(super) fn commands(args: &[Bytes]) -> Reply {
     match args.first().map(|word| word.to_ascii_uppercase()).as_deref() {
         Some(b"COUNT") => Reply::Number(0),

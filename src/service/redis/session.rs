@@ -1,4 +1,4 @@
-//! The state of a connection between its requests, and all commands that are not on keys alone.
+//! The state that a connection keeps between requests, and the handlers of all commands other than plain key commands.
 
 use std::sync::{Arc, Mutex, atomic::Ordering};
 
@@ -35,12 +35,12 @@ use crate::{
     wire::number,
 };
 
-/// Bytes of the name of a client or a user. It stays in memory as long as the connection.
+/// The maximum length in bytes of a client name or user name, which stays in memory for the lifetime of the connection.
 const NAME_BYTES_MAX: usize = 1024;
 const NO_PASSWORD: &str = "ERR AUTH <password> called without any password configured for the default user. \
                            Are you sure your configuration is correct?";
 
-/// The state that all connections share.
+/// The state shared by all Redis connections of a node.
 pub(super) struct Shared {
     pub cursors: Arc<Cursors>,
     pub scripts: Scripts,
@@ -50,25 +50,25 @@ pub(super) struct Shared {
     pub order: Order,
 }
 
-/// The state of a connection.
+/// The state of one Redis connection.
 pub(super) struct Session<E: Env> {
     shared: Arc<Shared>,
     front: Front<E>,
     id: u64,
     listed: Arc<Mutex<Listed>>,
-    /// The last command.
+    /// The name of the most recent command, for `CLIENT LIST`.
     command: Option<Name>,
     name: Bytes,
     protocol: u8,
     queue: Option<Queue>,
-    /// The token of `AUTH`.
+    /// The credentials supplied by `AUTH`.
     token: Option<Token>,
     watch: Watch,
     database: Database,
     cursors: Recent,
-    /// Whether the last command was a script that got `UNKNOWN`.
+    /// Whether the previous command was a script that failed with `UNKNOWN`.
     is_script_in_doubt: bool,
-    /// Whether the running command has got `WRONGPASS`, and has yet to count as a failed login.
+    /// Whether the current command has failed with `WRONGPASS`, and still has to be counted as a failed login.
     is_login_rejected: bool,
     is_over: bool,
 }
@@ -103,7 +103,7 @@ impl<E: Env> Session<E> {
         }
     }
 
-    /// The node, for the user of this connection.
+    /// Returns a gateway handle for this connection's user. The token is checked again on each call.
     pub fn front(&self) -> Front<E> {
         planted!(KeepLogin if self.has_token() && matches!(self.front.caller(), Caller::User(_)), {
             return self.front.clone();
@@ -111,14 +111,14 @@ impl<E: Env> Session<E> {
         self.front.for_token(self.token.as_ref())
     }
 
-    /// `command` is the next one.
+    /// Records `command` as the connection's most recent command, for `CLIENT LIST`.
     pub fn note_command(&mut self, command: &Command) {
         if let Command::OnKeys(name, _) | Command::Other(name, _) = command {
             self.command = Some(*name);
         }
     }
 
-    /// Brings the entry in `CLIENT LIST` up to date, after so many commands of this caller.
+    /// Updates this connection's entry in `CLIENT LIST`, and adds `commands` to its command count.
     pub fn publish(&self, front: &Front<E>, commands: u64) {
         let mut listed = lock(&self.listed);
         (listed.active, listed.command, listed.protocol) = (front.env.now(), self.command, self.protocol);
@@ -133,42 +133,42 @@ impl<E: Env> Session<E> {
         &self.shared.stats
     }
 
-    /// `redis.pipeline-order`.
+    /// Returns the value of the setting `redis.pipeline-order`.
     pub fn order(&self) -> Order {
         self.shared.order
     }
 
-    /// Whether `AUTH` has accepted a token.
+    /// Returns whether `AUTH` has accepted a token.
     pub fn has_token(&self) -> bool {
         self.token.is_some()
     }
 
-    /// Whether the last command was a script that got `UNKNOWN`.
+    /// Returns whether the previous command was a script that failed with `UNKNOWN`.
     pub fn is_script_in_doubt(&self) -> bool {
         self.is_script_in_doubt
     }
 
-    /// Whether the connection ends after this answer.
+    /// Returns whether the connection must be closed after the current reply.
     pub fn is_over(&self) -> bool {
         self.is_over
     }
 
-    /// The version of the protocol.
+    /// Returns the RESP version in use, 2 or 3.
     pub fn protocol(&self) -> u8 {
         self.protocol
     }
 
-    /// Whether commands wait for `EXEC`.
+    /// Returns whether the connection is inside `MULTI`, so that commands are queued until `EXEC`.
     pub fn is_queueing(&self) -> bool {
         self.queue.is_some()
     }
 
-    /// The memory of the commands and the watched keys that wait for `EXEC`.
+    /// Returns the memory in bytes used by the queued commands and the watched keys.
     pub fn queued_memory(&self) -> usize {
         self.queue.as_ref().map_or(0, Queue::memory) + self.watch.memory()
     }
 
-    /// A request that cannot be run. `EXEC` then runs nothing.
+    /// Rejects a request with `error`. Inside `MULTI`, this also makes `EXEC` abort the transaction.
     pub fn refuse(&mut self, error: Reply) -> Reply {
         if let Some(queue) = &mut self.queue {
             queue.refuse();
@@ -176,31 +176,33 @@ impl<E: Env> Session<E> {
         error
     }
 
-    /// Keeps a client safe that ignores the failure of this command, or has sent the next ones without waiting.
+    /// Updates the session after the command `name` has failed. This protects a client that ignores the error, or that
+    /// has already pipelined further commands.
     pub fn note_failure(&mut self, name: Name, failure: &Error) {
         match name {
             Name::Watch => self.watch.fail(),
-            // The node may be ready a moment later, and would run the commands of the transaction one by one.
+            // Close the connection. The node may be ready a moment later, and would then run the transaction's commands
+            // individually.
             Name::Multi if failure.is_transient() => self.is_over = true,
-            // For the client the transaction is over. Its commands must not run with the next one.
+            // The client considers the transaction finished, so its commands must not run as part of the next one.
             Name::Exec | Name::Discard if self.is_queueing() => (self.queue, self.watch) = (None, Watch::default()),
             _ => {}
         }
     }
 
-    /// Refuses `EXISTS` directly after a script with an unknown outcome. After any error reply to its script,
-    /// django-redis counts again with `EXISTS`, `GET` and `SET`, which also loses the updates of others. A closed
-    /// connection would stop it too, but redis-py would then send the script again.
+    /// Rejects `EXISTS` directly after a script with an unknown outcome. When its increment script returns any error,
+    /// django-redis increments again with `EXISTS`, `GET` and `SET`, which can count twice and lose concurrent updates.
+    /// Closing the connection would also prevent that, but would make redis-py resend the script.
     pub fn stop_fallback(&mut self, command: Command) -> Result<Command, Reply> {
         if std::mem::take(&mut self.is_script_in_doubt) && matches!(command, Command::OnKeys(Name::Exists, _)) {
-            // Not `LOADING`, after which redis-py may try again by itself.
+            // Avoid `LOADING`, which redis-py may retry automatically.
             let why = "the outcome of the script before it is unknown";
             return Err(Reply::Error(format!("NOTDONE the command did not happen, and may be tried again: {why}")));
         }
         Ok(command)
     }
 
-    /// Refuses a command on keys after a refused `SELECT`.
+    /// Rejects a command on keys if the client believes that it has selected a database other than 0.
     pub fn check_database(&mut self, command: &Command, batch: &Batch<E>) -> Result<(), Reply> {
         let Err(failure) = self.database.check(command, &batch.front) else { return Ok(()) };
         if let Command::Other(name, _) = command {
@@ -209,7 +211,7 @@ impl<E: Env> Session<E> {
         Err(batch.error(&batch.front.caller().demand(Role::Client).err().unwrap_or(failure)))
     }
 
-    /// Runs a command that does not run together with others, or queues it.
+    /// Runs a command that cannot be batched with others, or queues it if the connection is inside `MULTI`.
     pub async fn run(&mut self, command: Command, batch: &mut Batch<E>) -> Held {
         use Name::{Discard, Exec, Multi, Quit, Reset};
         if let Command::Other(Name::Select, args) = &command {
@@ -250,7 +252,7 @@ impl<E: Env> Session<E> {
     }
 
     async fn run_other(&mut self, name: Name, args: &[Bytes], batch: &Batch<E>) -> Result<Held, Error> {
-        // A page in a browser tries to make it send commands.
+        // Close the connection on HTTP input: a web page may be using the browser to send commands to this port.
         if name == Name::Unknown && matches!(&word_of(&args[0])[..], "POST" | "HOST:") {
             self.is_over = true;
             return Ok(Reply::Error("ERR this is HTTP, and the port takes the Redis protocol".into()).into());
@@ -269,7 +271,8 @@ impl<E: Env> Session<E> {
         }
     }
 
-    /// Answers a command without keys, or finds the script that it names.
+    /// Converts a command without key arguments into a job. A script is looked up for later execution, and any other
+    /// command is executed immediately.
     async fn job(&mut self, name: Name, args: &[Bytes], batch: &Batch<E>) -> Result<Job, Error> {
         if name == Name::Select {
             self.database.select(&args[0], &batch.front);
@@ -303,7 +306,8 @@ impl<E: Env> Session<E> {
     fn enqueue(&mut self, command: Command, batch: &Batch<E>) -> Reply {
         let error = match &command {
             Command::Other(Name::Unknown, request) => Reply::Error(unknown(request)),
-            // A transaction cannot lock all keys, and has the rights of one user.
+            // Reject these commands: a transaction cannot lock the whole keyspace, and must run with the permissions of
+            // a single user.
             Command::Other(name, _) if name.is_on_all_keys() || matches!(name, Name::Auth | Name::Hello) => {
                 Reply::Error(format!("ERR {name} does not work after MULTI"))
             }
@@ -325,7 +329,8 @@ impl<E: Env> Session<E> {
             return Ok(Reply::Error("EXECABORT Transaction discarded because of previous errors.".into()).into());
         };
         let Some(watched) = watched else {
-            // Nil invites a retry, which cannot help commands that the user may not run.
+            // Report a permission error first. A nil reply would make the client retry commands that the user is not
+            // allowed to run.
             for command in &commands {
                 if let Command::OnKeys(_, command) = command {
                     command
@@ -352,8 +357,8 @@ impl<E: Env> Session<E> {
         result
     }
 
-    /// Commands without keys are answered before the others run, so that no reply is made after the commit. `memory`
-    /// counts those replies.
+    /// Converts the commands queued by `MULTI` into jobs. Commands without keys are executed here, ahead of the others,
+    /// so that no reply has to be built after the commit. Their replies are charged to `memory`.
     async fn jobs(&mut self, commands: Vec<Command>, memory: &mut Share, batch: &Batch<E>) -> Result<Vec<Job>, Error> {
         let (mut jobs, mut bytes) = (Vec::with_capacity(commands.len()), 0);
         for command in commands {
@@ -415,7 +420,7 @@ impl<E: Env> Session<E> {
                 Reply::status("RESET")
             }
             (Name::Client, [subcommand, rest @ ..]) => self.client(&word_of(subcommand), rest),
-            // Any node serves reads and writes, and every read is linearizable.
+            // Both are no-ops: every node serves reads and writes, and every read is linearizable.
             (Name::ReadOnly | Name::ReadWrite, _) => Reply::OK,
             (Name::Role, _) => sentinel::role(),
             (Name::Command, _) => server::commands(args),
@@ -440,8 +445,9 @@ impl<E: Env> Session<E> {
         }
     }
 
-    /// `AUTH`, or the error that answers it. Without users there is `default` alone, and any password will do for it
-    /// when it comes with the name: clients that are configured with one then work all the same.
+    /// Handles `AUTH`, and returns the error reply if it fails. While the cluster has no users, the user `default` is
+    /// accepted with any password if the name is given explicitly, so that clients configured with a password still
+    /// work.
     fn login(&mut self, user: Option<&Bytes>, secret: &Bytes) -> Result<Reply, Reply> {
         if user.is_some_and(|user| user.len() > NAME_BYTES_MAX) {
             return Err(self.reject_login("no user has such a long name"));
@@ -450,7 +456,8 @@ impl<E: Env> Session<E> {
         let token = Token::new(secret, name);
         let caller = self.front.for_token(Some(&token)).caller().clone();
         if !matches!(caller, Caller::Stranger(_)) {
-            // The first user may be added while this connection is open.
+            // Keep the token even if the cluster has no users: the first user may be added while this connection is
+            // open.
             self.token = Some(token);
             planted!(KeepLogin, self.front = self.front.for_token(self.token.as_ref()));
         }
@@ -470,7 +477,7 @@ impl<E: Env> Session<E> {
         Reply::Error(format!("WRONGPASS {why}"))
     }
 
-    /// `HELLO [version [AUTH user password] [SETNAME name]]`.
+    /// Handles `HELLO [version [AUTH user password] [SETNAME name]]`.
     fn hello(&mut self, args: &[Bytes]) -> Reply {
         let (mut protocol, mut name) = (self.protocol, None);
         let mut args = args.iter();
@@ -508,12 +515,12 @@ impl<E: Env> Session<E> {
             }
             ("GETNAME", _) => Reply::text_or_nil(Some(self.name.clone()).filter(|name| !name.is_empty())),
             ("ID", _) => Reply::Number(self.id as i64),
-            // The node evicts neither clients nor keys.
+            // The remaining subcommands are no-ops, since the node evicts neither clients nor keys.
             _ => Reply::OK,
         }
     }
 
-    /// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`.
+    /// Handles `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`.
     async fn scan(&self, batch: &Batch<E>, cursor: &Bytes, options: &[Bytes]) -> Result<Held, Halt> {
         let invalid = |why: &str| Error::invalid(why);
         let cursors = &self.shared.cursors;

@@ -1,30 +1,30 @@
-//! A key while commands work on it, and the change that they have made.
+//! The working copy of one key while commands are evaluated, and the change that they have made to it.
 
 use bytes::{Bytes, BytesMut};
 
 use crate::wire::{Change, Edit, Seen, Ttl};
 
-/// The wall clock of this node.
+/// A reading of the wall clock, against which expiry times are evaluated.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Clock {
-    /// Milliseconds since 1970.
+    /// The Unix time in milliseconds.
     pub unix: u64,
 }
 
-/// The TTL of a key after a command.
+/// The expiry that a command sets on a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Expiry {
     Keep,
     Forever,
     Millis(u64),
-    /// It ends at this Unix time in milliseconds.
+    /// The key expires at this Unix time, in milliseconds.
     At(u64),
-    /// It is over already, so the key is removed.
+    /// The expiry is already in the past, so the key is deleted.
     Over,
 }
 
 impl Expiry {
-    /// The TTL that the store gets; `None` if it is over.
+    /// Converts the expiry into a TTL for the store. Returns `None` if it is in the past.
     pub fn ttl(self, clock: Clock) -> Option<Ttl> {
         match self {
             Expiry::Keep => Some(Ttl::Keep),
@@ -38,8 +38,9 @@ impl Expiry {
         }
     }
 
-    /// How the store writes `edit` with this expiry. A TTL that is over removes the key. `None` if that key would be
-    /// new: a single edit cannot let it come and go, which `WATCH` must notice.
+    /// Returns the edit and TTL with which the store applies `edit` with this expiry. An expiry in the past becomes a
+    /// delete. Returns `None` if `edit` also writes a value: a single edit cannot create and delete a key, which
+    /// `WATCH` must notice.
     pub fn of(self, edit: Edit, clock: Clock) -> Option<(Edit, Ttl)> {
         match self.ttl(clock) {
             Some(ttl) => Some((edit, ttl)),
@@ -48,7 +49,8 @@ impl Expiry {
     }
 }
 
-/// A key, which may be missing. A write counts also if it leaves the same value: `WATCH` must notice it.
+/// The working copy of a key, which may be missing. Writing the same value again counts as a change, since `WATCH` must
+/// notice it.
 #[derive(Clone, Debug)]
 pub(super) struct Slot {
     value: Option<Bytes>,
@@ -79,12 +81,12 @@ impl Slot {
         self.value.is_some()
     }
 
-    /// The bytes of its value.
+    /// Returns the length of the value in bytes, or zero if the key is missing.
     pub fn length(&self) -> usize {
         self.value.as_ref().map_or(0, Bytes::len)
     }
 
-    /// The bytes of the value that its change has.
+    /// Returns the length in bytes of the value to be written, or zero if the value is unchanged.
     pub fn written_bytes(&self) -> usize {
         if self.has_new_value { self.length() } else { 0 }
     }
@@ -93,13 +95,13 @@ impl Slot {
         self.ttl
     }
 
-    /// Writes a value. If `ttl` is `None`, the TTL is over and the key is removed.
+    /// Sets the value and the TTL. A `ttl` of `None` means that it has already expired, which deletes the key.
     pub fn put(&mut self, value: Bytes, ttl: Option<Ttl>) {
         (self.value, self.has_new_value) = (Some(value), true);
         self.expire(ttl);
     }
 
-    /// Changes the TTL of a key that is there. If `ttl` is `None`, the TTL is over and the key is removed.
+    /// Sets the TTL of an existing key. A `ttl` of `None` means that it has already expired, which deletes the key.
     pub fn expire(&mut self, ttl: Option<Ttl>) {
         match ttl {
             Some(Ttl::Keep) => {}
@@ -108,15 +110,15 @@ impl Slot {
         }
     }
 
-    /// Gives the value that it had.
+    /// Deletes the key, and returns its previous value.
     pub fn remove(&mut self) -> Option<Bytes> {
         let old = self.value.take()?;
         *self = Slot { has_new_value: true, has_new_ttl: true, ..Slot::MISSING };
         Some(old)
     }
 
-    /// Writes `part` into the value. Unless a reply has the value too, that happens in place: a transaction may have
-    /// thousands of such commands.
+    /// Writes `part` into the value at offset `at`, padding with zeros. Works in place unless a reply shares the value,
+    /// since a transaction may have thousands of such commands.
     pub fn write_at(&mut self, at: usize, part: &[u8]) {
         let mut new = BytesMut::from(self.value.take().unwrap_or_default());
         new.resize(new.len().max(at + part.len()), 0);
@@ -124,7 +126,7 @@ impl Slot {
         self.put(new.freeze(), Some(Ttl::Keep));
     }
 
-    /// The effect of the commands since the last call, if one has written.
+    /// Returns the net change since the previous call, or `None` if no command has written the key since.
     pub fn take_change(&mut self) -> Option<Change> {
         if !self.has_new_value && !self.has_new_ttl {
             return None;
@@ -135,7 +137,7 @@ impl Slot {
         change
     }
 
-    /// The effect of all commands, if one has written.
+    /// Returns the net change made by all commands, or `None` if none has written the key.
     pub fn change(self) -> Option<Change> {
         let ttl = if self.has_new_ttl { self.ttl } else { Ttl::Keep };
         match self.value {
@@ -146,16 +148,16 @@ impl Slot {
     }
 }
 
-/// The milliseconds that a TTL has left, if it has an end.
+/// Returns the remaining time of `ttl` in milliseconds, or `None` if it never expires.
 pub(super) fn millis_left(ttl: Ttl, clock: Clock) -> Option<u64> {
     match ttl {
-        // The store counts no further than its longest TTL.
+        // The store caps the remaining time at its maximum TTL, so compute it from the absolute expiry.
         Ttl::Until { unix_end, .. } if unix_end > clock.unix + Ttl::MILLIS_MAX => Some(unix_end - clock.unix),
         _ => ttl.millis(),
     }
 }
 
-/// The Unix time in milliseconds at which a TTL ends, if it does.
+/// Returns the expiry of `ttl` as Unix time in milliseconds, or `None` if it never expires.
 pub(super) fn unix_end(ttl: Ttl, clock: Clock) -> Option<u64> {
     match ttl {
         Ttl::Until { unix_end, .. } => Some(unix_end),

@@ -1,5 +1,6 @@
-//! The bytes of a connection. Many clients send a whole pipeline before they read, and would never read if the node
-//! did not take it. So while a write waits, the bytes that arrive are kept, as far as the memory for pipelines goes.
+//! Buffered I/O for a Redis connection. Many clients send a whole pipeline before they read any reply, and would
+//! deadlock if the node stopped reading. So while a write is blocked, incoming bytes are buffered, up to the memory
+//! budget for pipelines.
 
 use std::{collections::VecDeque, io, pin::pin, time::Duration};
 
@@ -21,15 +22,15 @@ use crate::{
     port::Connection,
 };
 
-/// Bytes that one read takes.
+/// The buffer size in bytes for one read from the socket.
 const READ_BYTES: usize = 16 << 10;
-/// A client that holds memory of the node, and neither reads nor sends for so long, is gone.
+/// How long a client that holds memory on the node may neither read nor send before it is disconnected.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(60);
-/// The pause after which memory for a pipeline is asked for again.
+/// The delay before retrying a failed memory reservation for reading ahead.
 const PAUSE: Duration = Duration::from_millis(50);
-/// A client that sends nothing for this long is not in the middle of a pipeline.
+/// The idle time after which a client is assumed not to be in the middle of a pipeline.
 const QUIET: Duration = Duration::from_millis(100);
-/// Bytes that arrived while a write waited, with their memory.
+/// The bytes received while a write was blocked, in chunks with their memory reservations.
 type Ahead = VecDeque<(BytesMut, Share)>;
 
 pub(super) struct Socket<E: Env> {
@@ -37,11 +38,11 @@ pub(super) struct Socket<E: Env> {
     connection: Connection<E>,
     /// Raised when the port closes.
     closing: Signal,
-    /// The next bytes of requests.
+    /// The received bytes that the parser reads next.
     pub input: BytesMut,
     ahead: Ahead,
     output: Output,
-    /// The memory of the replies in `output`.
+    /// The memory reservations for the replies in `output`.
     held: Vec<Share>,
 }
 
@@ -58,29 +59,30 @@ impl<E: Env> Socket<E> {
         }
     }
 
-    /// Whether bytes have arrived that are not parsed.
+    /// Returns whether any received bytes have not been parsed yet.
     pub fn has_input(&self) -> bool {
         !self.input.is_empty() || !self.ahead.is_empty()
     }
 
-    /// The connection has nothing to answer. It may have a request whose arguments `are_missing`, or a part of a line.
+    /// Tells the port that the connection is waiting for input, for its stall detection. A request is partly received
+    /// if some of its arguments `are_missing`, or if an incomplete line is buffered.
     pub fn await_request(&self, are_missing: bool) {
         self.connection.stream.progress().await_request(are_missing || self.has_input());
     }
 
-    /// Whole requests have arrived, and are answered now.
+    /// Tells the port that complete requests have arrived and are being processed.
     pub fn begin_request(&self) {
         self.connection.stream.progress().begin_request();
     }
 
-    /// Adds bytes to `input`. False if the client has closed the connection, or the port closes.
+    /// Reads more bytes into `input`. Returns `false` if the client has closed the connection, or the port is closing.
     pub async fn read(&mut self) -> io::Result<bool> {
         if let Some((bytes, _memory)) = self.ahead.pop_front() {
             self.input.extend_from_slice(&bytes);
             return Ok(true);
         }
         if self.input.is_empty() && self.input.capacity() > 2 * READ_BYTES {
-            // A long line must not stay in memory.
+            // Free the large buffer that a long line has left behind.
             self.input = BytesMut::new();
         }
         self.input.reserve(READ_BYTES);
@@ -90,31 +92,32 @@ impl<E: Env> Socket<E> {
         }
     }
 
-    /// As [`Self::read`], if bytes have arrived. The next read finds the end of the connection again.
+    /// Reads into `input` without waiting, and returns whether any bytes were available. A closed connection is left
+    /// for the next [`Self::read`] to report.
     pub fn read_now(&mut self) -> bool {
         matches!(self.read().now_or_never(), Some(Ok(true)))
     }
 
-    /// Adds bytes to `input` if they arrive within [`QUIET`], also while the port closes.
+    /// Reads into `input` even if the port is closing, and returns whether any bytes arrived within [`QUIET`].
     pub async fn read_soon(&mut self) -> bool {
         assert!(self.ahead.is_empty(), "earlier bytes are taken first");
         self.input.reserve(READ_BYTES);
         matches!(within(&self.front.env, QUIET, self.connection.stream.read_buf(&mut self.input)).await, Some(Ok(1..)))
     }
 
-    /// Whether the port closes, for a shutdown or an outage.
+    /// Returns whether the port is closing, because of a shutdown or an outage.
     pub fn is_closing(&self) -> bool {
         self.closing.is_raised()
     }
 
-    /// Adds a reply in this version of the protocol.
+    /// Encodes a reply in the given RESP version, and appends it to the output buffer.
     pub fn put(&mut self, Held { reply, memory }: Held, protocol: u8) {
         reply.write(protocol, &mut self.output);
         self.held.extend(Some(memory).filter(|memory| memory.size() > 0));
     }
 
-    /// Before further commands of `batch` run: long replies are written, which frees their memory, and so are those
-    /// for which the client has waited long.
+    /// Prepares for the next commands of `batch`, and renews their deadline. Flushes the buffered replies first if they
+    /// are large, to free their memory, or if the client has been waiting for long.
     pub async fn go_on(&mut self, batch: &mut Batch<E>) -> io::Result<()> {
         if self.output.bytes() >= FREE_BYTES || self.output.bytes() > 0 && batch.is_flush_due() {
             self.flush().await?;
@@ -124,10 +127,10 @@ impl<E: Env> Socket<E> {
         Ok(())
     }
 
-    /// Writes all replies.
+    /// Writes all buffered replies to the client, reading ahead while the write is blocked.
     pub async fn flush(&mut self) -> io::Result<()> {
         if !self.has_input() {
-            // Bytes that arrive before the replies leave show a client that does not wait for them.
+            // Check for input before sending the replies: any bytes received by now show that the client is pipelining.
             self.read_now();
         }
         let Socket { front, connection, ahead, output, .. } = self;
@@ -136,7 +139,7 @@ impl<E: Env> Socket<E> {
         while !is_flushed {
             let write = async {
                 match output.next() {
-                    // TLS keeps the end of a long answer back otherwise.
+                    // Flush explicitly, or TLS would keep the end of a long reply buffered.
                     [] => is_flushed = to.flush().await.map(|()| true)?,
                     bytes => match to.write(bytes).await? {
                         0 => return Err(io::ErrorKind::WriteZero.into()),
@@ -154,13 +157,14 @@ impl<E: Env> Socket<E> {
         Ok(())
     }
 
-    /// Ends the connection.
+    /// Closes the connection.
     pub fn close(self) -> impl Future<Output = ()> {
         self.connection.close()
     }
 }
 
-/// Reads some bytes into `ahead`. It never returns after the client has sent its last ones.
+/// Reads some bytes into `ahead`, after reserving memory for them. Never completes once the client has closed its side
+/// of the connection.
 async fn read_ahead<E: Env>(
     front: &Front<E>,
     from: &mut (impl AsyncRead + Unpin),

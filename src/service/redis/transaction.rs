@@ -1,8 +1,8 @@
-//! Runs commands at one moment. There are four ways, and the cheapest one that fits is taken:
-//! - commands that only read are evaluated on one look at their keys;
-//! - plain writes become a program, which the shards evaluate;
-//! - on one key the value is read, and written if its version is still the same. After a lost race the key is locked;
-//! - otherwise the keys are locked while this node evaluates the commands.
+//! Runs commands atomically, using the cheapest of four methods that applies:
+//! - read-only commands are evaluated on one atomic read of their keys;
+//! - plain writes are compiled into a program, which the shards evaluate;
+//! - a single key is read, and then written if its version is unchanged. If that loses a race, the key is locked;
+//! - otherwise, the keys are locked while this node evaluates the commands.
 
 use std::{collections::BTreeMap, rc::Rc};
 
@@ -24,10 +24,11 @@ use crate::{
     wire::{Change, Edit, KEYS_MAX, KeyUse, Program, Read, ReadDetail, Seen, Test, Ttl, When, Write, WriteDetail},
 };
 
-/// In a cluster that cannot lock keys, a command is tried so often if others write to its key meanwhile.
+/// The maximum number of attempts of a transaction that reads and then writes. It is retried after losing a race, or
+/// after waiting for memory.
 const TRIES: usize = 64;
 
-/// Keys as they were at one moment.
+/// The state of a set of keys, as observed by a read.
 pub(super) type Sight = BTreeMap<Bytes, Seen>;
 
 /// A command of a transaction.
@@ -35,7 +36,7 @@ pub(super) type Sight = BTreeMap<Bytes, Seen>;
 pub(super) enum Job {
     OnKeys(KeyCommand),
     Script(Call),
-    /// Its reply does not depend on any key.
+    /// A command that depends on no key, and whose reply is already known.
     Answered(Reply),
 }
 
@@ -45,17 +46,17 @@ impl Job {
     }
 }
 
-/// Commands that take effect together, if no watched key was written since it was seen.
+/// Commands that take effect atomically, provided that no watched key has been written since `WATCH`.
 pub(super) struct Transaction {
     pub jobs: Vec<Job>,
     pub watched: Sight,
-    /// Bytes of all replies at most.
+    /// The maximum total size of the replies, in bytes.
     pub replies_max: usize,
 }
 
-/// The evaluation of a transaction.
+/// The replies and changes that result from evaluating a transaction.
 struct Outcome {
-    /// `None` if a watched key was written.
+    /// The reply of each command, or `None` if a watched key was written.
     replies: Option<Vec<Reply>>,
     changes: BTreeMap<Bytes, Change>,
 }
@@ -73,7 +74,7 @@ impl Transaction {
         self.jobs.iter().filter_map(|job| if let Job::Script(call) = job { Some(call) } else { None })
     }
 
-    /// Each key once, with all its uses.
+    /// Returns the transaction's distinct keys, each with the combination of all its kinds of access.
     fn keys(&self) -> BTreeMap<Bytes, KeyUse> {
         let mut keys: BTreeMap<_, _> = self.watched.keys().map(|key| (key.clone(), KeyUse::default())).collect();
         for (key, key_use) in self.commands().flat_map(KeyCommand::uses).chain(self.calls().flat_map(Call::uses)) {
@@ -82,7 +83,7 @@ impl Transaction {
         keys
     }
 
-    /// Whether a plain read shows all that it needs to know of a key.
+    /// Returns whether a plain read provides everything that the transaction needs to know about a key.
     fn takes_plain_read(&self) -> bool {
         let needs_unix_end = self.commands().flat_map(KeyCommand::parts).any(|(_, part)| part.needs_unix_end());
         self.watched.is_empty() && self.calls().next().is_none() && !needs_unix_end
@@ -103,7 +104,8 @@ impl<E: Env> Batch<E> {
         Ok(Held { reply: reply.expect("a command without a watch has a reply"), memory })
     }
 
-    /// Gives the list of the replies. That is nil, and nothing is changed, if a watched key was written.
+    /// Runs a transaction, and returns the list of its replies. If a watched key was written, returns nil and changes
+    /// nothing.
     pub async fn transact(&self, transaction: &Transaction) -> Result<Held, Halt> {
         let mut keys = transaction.keys();
         keys.iter().try_for_each(|(key, key_use)| self.front.caller().demand_key(key, !key_use.may_write))?;
@@ -122,7 +124,7 @@ impl<E: Env> Batch<E> {
         Ok(Held { reply: replies.map_or(Reply::NilList, Reply::List), memory })
     }
 
-    /// Refuses a transaction with so many different keys if it could not be atomic.
+    /// Rejects a transaction with `count` distinct keys if that is more than can be committed atomically.
     pub fn check_key_count(&self, count: usize) -> Result<(), Error> {
         let max = self.front.large_transaction_keys_max();
         if count <= max {
@@ -132,7 +134,7 @@ impl<E: Env> Batch<E> {
         Err(Error::invalid(format!("nothing is done: a transaction has {count} keys; {max} are valid{until}")))
     }
 
-    /// Runs a transaction that may write. `memory` is for the replies.
+    /// Runs a transaction that may write. The replies are charged to `memory`.
     async fn change(
         &self,
         transaction: &Transaction,
@@ -141,13 +143,14 @@ impl<E: Env> Batch<E> {
     ) -> Result<Option<Vec<Reply>>, Halt> {
         if let Some(program) = self.program(transaction) {
             match self.run_program(transaction, program, memory).await {
-                // A step that fails ends the whole program. In Redis the other commands take effect.
+                // Fall back to local evaluation: a failing step aborts the whole program, whereas in Redis the other
+                // commands still take effect.
                 Err(Halt::Failed(error)) if error.is(Cause::Invalid) => {}
                 result => return result,
             }
         }
         let mut values = Share::default();
-        // A condition on the version does not notice that a watched key has come and gone.
+        // Watched keys need locks: a version check would miss a watched key that was created and deleted again.
         let mut may_race = keys.len() <= 1 && transaction.watched.is_empty();
         for _ in 0..TRIES {
             if may_race {
@@ -161,13 +164,15 @@ impl<E: Env> Batch<E> {
                 let Some((key, change)) = outcome.changes.into_iter().next() else { return Ok(outcome.replies) };
                 let Seen { found, revision, .. } = seen.remove(&key).expect("only a key that was read is changed");
                 let version = found.map(|found| found.version);
-                // The key has come and gone, and a plain write would leave no trace of that for `WATCH`.
+                // The commands created the key and deleted it again. Take the lock, since a plain delete of a missing
+                // key would leave no trace for `WATCH`.
                 if version.is_none() && change == Change::Remove {
                     may_race = false;
                     continue;
                 }
                 let write = write_of(key, change);
-                // Clients react badly to the unknown outcome of a script, see `Session::stop_fallback`.
+                // Use a swap for scripts, since its outcome can be recovered after a lost response. Clients handle an
+                // unknown outcome badly, see `Session::stop_fallback`.
                 let is_done = if transaction.calls().next().is_some() {
                     self.in_time(false, Box::pin(self.front.swap(version, revision, write))).await?
                 } else {
@@ -194,7 +199,7 @@ impl<E: Env> Batch<E> {
         Err(Error::new(Cause::Contended, "other clients write to this key all the time").into())
     }
 
-    /// The program that does all commands, if there is one.
+    /// Compiles all commands into one program for the shards to evaluate, if possible.
     fn program(&self, transaction: &Transaction) -> Option<Program> {
         let clock = self.clock();
         let mut program = Program::default();
@@ -234,13 +239,14 @@ impl<E: Env> Batch<E> {
         Ok(ran.is_then.then(|| transaction.jobs.iter().map(reply).collect()))
     }
 
-    /// The keys at one moment.
+    /// Reads the keys atomically, without holding locks afterwards.
     async fn see(&self, transaction: &Transaction, keys: &BTreeMap<Bytes, KeyUse>) -> Result<Sight, Halt> {
         let Some((key, _)) = keys.first_key_value() else { return Ok(Sight::new()) };
-        // A follower may answer a plain read.
+        // Prefer a plain read, which a follower can serve.
         if keys.len() == 1 && transaction.takes_plain_read() {
             let seen = self.in_time(true, fetch(&self.front, key)).await?;
-            // The end that a client has named may lie beyond the store's longest TTL.
+            // Read a very long TTL again with its absolute expiry, which may lie beyond the longest TTL that the store
+            // supports.
             let is_far = seen.found.as_ref().and_then(|found| found.millis_left) > Some(Ttl::MILLIS_MAX / 2);
             if !is_far {
                 return Ok(Sight::from([(key.clone(), seen)]));
@@ -251,7 +257,8 @@ impl<E: Env> Batch<E> {
         self.in_time(true, self.front.look(keys.collect(), has_script)).await.map_err(|halt| self.for_values(halt))
     }
 
-    /// A transaction whose values have found no memory runs again when there is as much as it may read.
+    /// Converts a lack of memory for the values read into a retry, which waits for as much memory as a transaction may
+    /// read.
     fn for_values(&self, halt: Halt) -> Halt {
         match halt {
             Halt::Failed(failure) if failure.is(Cause::NoMemory) => Halt::Lacks(self.front.budget.answers.size() / 2),
@@ -259,7 +266,8 @@ impl<E: Env> Batch<E> {
         }
     }
 
-    /// `memory` counts the replies, since a write cannot be taken back when they find none.
+    /// Evaluates the commands on the keys in `seen`, without committing. The replies are charged to `memory` now, since
+    /// a write could not be undone if memory ran out later.
     async fn evaluate(&self, transaction: &Transaction, seen: &Sight, memory: &mut Share) -> Result<Outcome, Halt> {
         if transaction.is_disturbed(seen) {
             return Ok(Outcome::ABORTED);
@@ -270,7 +278,8 @@ impl<E: Env> Batch<E> {
             None => run_jobs(&transaction.jobs, draft, replies_max, |_, _| unreachable!("there is no script"))?,
             Some(call) => {
                 let jobs = transaction.jobs.clone();
-                // The clocks of nodes differ, and scripts on one key compare the times of their calls.
+                // Use the shards' time rather than this node's: node clocks differ, and scripts on the same key compare
+                // the times of their calls.
                 let unix_time = seen.values().filter_map(|seen| seen.unix_time).max();
                 planted!(ScriptTimeOfNode, let unix_time = None::<u64>);
                 let unix_time = unix_time.unwrap_or(draft.clock.unix);
@@ -287,8 +296,8 @@ impl<E: Env> Batch<E> {
         Ok(outcome)
     }
 
-    /// A short command may make a long value, which counts as if the client had sent it. The error has the bytes that
-    /// `values` must count.
+    /// Charges the values that the commands have generated to the request pool, as if the client had sent them, since a
+    /// small command can produce a large value. On failure, returns the number of bytes that `values` has to reserve.
     fn count_values(&self, transaction: &Transaction, outcome: &Outcome, values: &mut Share) -> Result<(), usize> {
         let sent = FREE_BYTES / self.running + transaction.commands().map(KeyCommand::bytes).sum::<usize>();
         let made = outcome.changes.values().map(Change::bytes).sum::<usize>().saturating_sub(sent);
@@ -298,7 +307,8 @@ impl<E: Env> Batch<E> {
         })
     }
 
-    /// Whether the key still had this version, so that it is written.
+    /// Performs `write` only if the key still has `version`, or is still missing if that is `None`. Returns whether the
+    /// key was written.
     pub async fn write_if(&self, version: Option<u64>, write: Write) -> Result<bool, Error> {
         let when = version.map_or(When::Absent, When::Version);
         Ok(self.front.write(Write { when, detail: WriteDetail::Number, ..write }).await?.judged.is_done)
@@ -331,7 +341,7 @@ pub(super) fn replies_too_long(bytes_max: usize) -> Error {
     Error::invalid(format!("the replies would be too long: {bytes_max} bytes are valid"))
 }
 
-/// The edit and the TTL that make this change.
+/// Converts a change into the equivalent edit and TTL.
 pub(super) fn edit_of(change: Change) -> (Edit, Ttl) {
     match change {
         Change::Put(value, ttl) => (Edit::Put(value), ttl),
@@ -345,7 +355,8 @@ fn write_of(key: Bytes, change: Change) -> Write {
     Write { ttl, ..Write::plain(key, edit) }
 }
 
-/// The key by a plain read, which knows its version and the rest of its TTL, and nothing of its shard.
+/// Reads `key` with a plain read. The result has the key's version and remaining TTL, but no information about its
+/// shard, such as the revision.
 pub(super) async fn fetch<E: Env>(front: &Front<E>, key: &Bytes) -> Result<Seen, Error> {
     let found = front.read(Read { key: key.clone(), detail: ReadDetail::Ttl }).await?;
     Ok(Seen { found, unix_end: None, revision: 0, removed: 0, is_in_doubt: false, unix_time: None })

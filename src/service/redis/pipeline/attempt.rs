@@ -1,4 +1,4 @@
-//! One try of a stretch.
+//! Makes one attempt to execute a group of pipelined commands.
 
 use bytes::Bytes;
 
@@ -21,22 +21,22 @@ use crate::{
     txn::Looked,
 };
 
-/// The end of a try.
+/// The outcome of one attempt to execute a group of pipelined commands.
 pub(super) struct Tried {
     pub stretch: Stretch,
-    /// Those of the first commands of the stretch. The other commands have not happened, and run again.
+    /// The results of a prefix of the group's commands. The remaining commands had no effect, and will be retried.
     pub results: Vec<Result<Held, Error>>,
 }
 
 impl Tried {
-    /// Whether a command that ran beside other lanes has found no memory for its reply.
+    /// Returns whether a single command, running concurrently with other lanes, could not reserve memory for its reply.
     pub fn lacks_memory(&self) -> bool {
         self.stretch.commands == 1 && self.results.is_empty()
     }
 }
 
 impl<E: Env> Batch<E> {
-    /// Tries the first stretch of `lane`.
+    /// Chooses the next command group of `lane`, and attempts it once.
     pub(super) async fn try_next(&self, lane: &[&Pipelined<'_>]) -> Tried {
         let stretch = Stretch::choose(lane, &self.pace, Rewrites::of(&self.front), self.clock());
         let commands = &lane[..stretch.commands];
@@ -53,7 +53,8 @@ impl<E: Env> Batch<E> {
         Tried { stretch, results }
     }
 
-    /// `None` if it lacks the memory for its reply. It must not wait for that while other lanes keep their replies.
+    /// Runs one command by itself. Returns `None` if it lacks memory for its reply while other lanes are running. It
+    /// must not wait in that case, since those lanes keep the memory of their replies.
     async fn run_alone(&self, command: &OnKeys) -> Option<Result<Held, Error>> {
         if self.running == 1 {
             return Some(self.with_memory(|| self.on_keys(command)).await);
@@ -65,7 +66,7 @@ impl<E: Env> Batch<E> {
         }
     }
 
-    /// The results of the commands that cannot run again after their stretch has failed.
+    /// Returns the errors for those commands of a failed command group that cannot be retried.
     fn results_of_failure(
         &self,
         commands: &[&Pipelined],
@@ -78,13 +79,14 @@ impl<E: Env> Batch<E> {
             };
             return commands.iter().map(own_failure).collect();
         }
-        // A write waits for a full disk, and a second wait would take the rest of its time.
+        // Do not retry after a full disk: the write has already waited for space, and a second wait would use up its
+        // timeout.
         let is_disk_full = stretch.is_one_shard && matches!(failure.cause(), Cause::DiskFull { .. });
         let needs_space = commands[0].is_plain && commands[0].on_keys.0[0].1 != OnKey::Remove;
         if is_disk_full && needs_space { vec![Err(failure.clone())] } else { Vec::new() }
     }
 
-    /// The replies of the first commands, which have taken effect at one moment. `None` if the first command has to
+    /// Runs a prefix of `commands` atomically, and returns their replies. Returns `None` if the first command has to
     /// run alone, for example to wait for a lock.
     async fn run_together(&self, commands: &[&Pipelined<'_>], stretch: Stretch) -> Result<Option<Vec<Held>>, Halt> {
         let _in_flight = self.admit(commands.iter().all(|command| is_read(command.on_keys))).await?;
@@ -122,8 +124,8 @@ impl<E: Env> Batch<E> {
         Ok(Some(replies))
     }
 
-    /// Reads the keys of a plan without writes again. Gives the number of its commands that have seen one moment: the
-    /// time between the two reads.
+    /// Validates a read-only plan by reading its keys again. Returns the number of leading commands whose keys are
+    /// unchanged, and which therefore took effect atomically between the two reads.
     async fn confirm_reads(
         &self,
         commands: &[&Pipelined<'_>],
@@ -136,7 +138,7 @@ impl<E: Env> Batch<E> {
         }
         let unchanged = plan.commands_unchanged_in(&self.look(&keys).await?.seen);
         probe!(Transactions, unchanged < plan.commands(), "a key of a pipeline changes between its two reads");
-        // A first command on one key needs no common moment with any other read.
+        // If the first command reads only one key, its result is valid by itself even if that key has changed since.
         Ok(if commands[0].on_keys.0.len() == 1 { unchanged.max(1) } else { unchanged })
     }
 

@@ -1,11 +1,12 @@
-//! Divides a pipeline into *lanes*. The commands of a lane keep their order, and lanes run in parallel.
+//! Divides a pipeline into *lanes*. The commands within a lane run in order, and different lanes run in parallel.
 
 use std::collections::BTreeMap;
 
 use super::stretch::Pipelined;
 use crate::{planted, redis::pace::Order, types::ShardId};
 
-/// A command on several shards joins their lanes, since it must keep its order with the commands of each.
+/// Divides the commands into lanes according to `order`. A command on several shards merges their lanes, since it must
+/// stay ordered with the commands of each.
 pub(super) fn divide<'a, 'b>(commands: &'a [Pipelined<'b>], order: Order) -> Vec<Vec<&'a Pipelined<'b>>> {
     planted!(OvertakeInPipeline, let order = Order::Shard);
     if order == Order::Connection {
@@ -24,7 +25,7 @@ pub(super) fn divide<'a, 'b>(commands: &'a [Pipelined<'b>], order: Order) -> Vec
     lanes.into_values().collect()
 }
 
-/// Disjoint sets of shards. Each shard but the lowest of its set points to a lower one.
+/// A union-find structure over shards. Every shard except the lowest in its set points to a lower one.
 #[derive(Default)]
 struct JoinedShards(BTreeMap<Option<ShardId>, Option<ShardId>>);
 

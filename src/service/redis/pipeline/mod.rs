@@ -1,14 +1,16 @@
-//! Runs the commands on keys of a pipeline in their order. A round trip for each would be slow, so consecutive commands
-//! share their requests as a *stretch*. src/service/redis/README.md has the protocol.
+//! Runs the key commands of a pipeline in order. One round trip per command would be slow, so consecutive commands form
+//! a *command group*, which shares its requests to the shards. The protocol is described in
+//! src/service/redis/README.md.
 //!
-//! [`stretch`] chooses the next commands, within the limits that [`super::pace`] adapts. [`plan`] turns them into a program,
-//! and [`attempt`] sends it. With `redis.pipeline-order = "shard"`, [`lanes`] does that for each shard in parallel.
+//! [`stretch`] chooses the next commands, within the limits that [`super::pace`] adapts. [`plan`] compiles them into a
+//! program, and [`attempt`] sends it. With `redis.pipeline-order = "shard"`, [`lanes`] splits the pipeline so that
+//! shards proceed in parallel.
 //!
 //! Invariants:
-//! - a stretch takes effect at one moment, and the next one of its lane begins after its answer
-//!   (workload `transactions`, test `the_commands_of_a_pipeline_take_effect_in_their_order`);
-//! - a stretch that does not succeed is tried again with fewer commands, down to a single one. So a conflict fails no
-//!   command, and each command gets its own error (test `contended_pipelines_do_not_fail`).
+//! - a group takes effect atomically, and the next group of its lane starts only after its response (workload
+//!   `transactions`, test `the_commands_of_a_pipeline_take_effect_in_their_order`);
+//! - a failed group is retried with fewer commands, down to a single one. A conflict therefore never fails a command,
+//!   and each command gets its own error (test `contended_pipelines_do_not_fail`).
 
 mod attempt;
 mod lanes;
@@ -53,7 +55,8 @@ impl Pipeline {
         }
     }
 
-    /// Each round tries one stretch of each lane, and writes the replies up to the first missing one.
+    /// Runs the commands in rounds. Each round attempts one command group per lane, and then writes the replies in
+    /// order, up to the first that is still missing.
     async fn run_in_stretches<E: Env>(
         self,
         batch: &mut Batch<E>,
@@ -73,7 +76,7 @@ impl Pipeline {
             let tries = try_lanes(&lanes[..batch.running], batch).await;
             batch.running = 1;
 
-            // A lane that runs alone waits for the memory of its reply.
+            // If memory ran out, run only one lane in the next round, since a lone lane is allowed to wait for memory.
             let lacks_memory = tries.iter().any(|(_, tried)| tried.lacks_memory());
             lanes_max = if lacks_memory { 1 } else { KEYS_AT_ONCE.get().min(2 * lanes_max) };
             let waited = batch.waited();
@@ -91,7 +94,7 @@ impl Pipeline {
                 put(self.commands[written].0, held, batch, protocol, socket);
                 written += 1;
             }
-            // All tries of a command share its time.
+            // Renew the deadline only after progress, so that all attempts of a command share one timeout.
             if written > written_before {
                 socket.go_on(batch).await?;
             }
@@ -100,7 +103,7 @@ impl Pipeline {
     }
 }
 
-/// Tries the next stretch of each lane. Gives the ends with the places of their lanes.
+/// Attempts the next command group of each lane concurrently. Returns the outcomes, each with the index of its lane.
 async fn try_lanes<E: Env>(lanes: &[&[&Pipelined<'_>]], batch: &Batch<E>) -> Vec<(usize, Tried)> {
     if let [lane] = lanes {
         return vec![(0, batch.try_next(lane).await)];

@@ -1,8 +1,9 @@
-//! Turns the commands of a stretch into a program and their replies.
+//! Compiles the commands of a group into a program, and builds their replies.
 //!
-//! Plain writes become steps, which the shards evaluate. The keys of all other commands are read first, and this node
-//! evaluates every command on them. Their changes become steps too, under the condition that those keys still have
-//! their versions. So the replies that may be long are known, and counted as memory, before anything is written.
+//! Plain writes become steps that the shards evaluate. The keys of all other commands are read first, and this node
+//! evaluates every command on those keys. The resulting changes become steps too, conditional on the versions that were
+//! read. As a result, all potentially large replies are known, and their memory is reserved, before anything is
+//! written.
 
 use bytes::Bytes;
 
@@ -18,16 +19,16 @@ use crate::{
     wire::{Change, Program, Seen, Step, StepResult, Test, When},
 };
 
-/// Bytes of the values that a stretch reads, and of its replies.
+/// The maximum size in bytes of the values that a command group reads, and of its replies.
 pub(super) const REPLIES_BYTES_MAX: Threshold<usize> = threshold!("pipeline-reply-bytes", 4 << 20);
 
-/// The keys that are read before `commands` run, ascending, each with whether its value is needed.
+/// Returns the sorted keys that must be read before `commands` run, each with whether its value is needed.
 pub(super) fn keys_to_read(commands: &[&Pipelined]) -> Vec<(Bytes, bool)> {
     let parts_of = |is_plain| {
         commands.iter().filter(move |command| command.is_plain == is_plain).flat_map(|command| &command.on_keys.0)
     };
     let mut keys = Vec::from_iter(parts_of(false).map(|(key, part)| (key.clone(), part.key_use().needs_value)));
-    // Of equal keys the first one stays, so it must be one that needs the value.
+    // Deduplication keeps the first of equal keys, so sort the entries that need the value first.
     keys.sort_unstable_by(|one, other| one.0.cmp(&other.0).then(other.1.cmp(&one.1)));
     keys.dedup_by(|later, first| later.0 == first.0);
     for (key, part) in parts_of(true) {
@@ -38,38 +39,39 @@ pub(super) fn keys_to_read(commands: &[&Pipelined]) -> Vec<(Bytes, bool)> {
     keys
 }
 
-/// A key that was read.
+/// A key that was read before the commands were evaluated.
 struct ReadKey {
     key: Bytes,
     seen: Seen,
-    /// The key after the commands so far.
+    /// The state of the key after the commands evaluated so far.
     slot: Slot,
-    /// The place of the first command that depends on it.
+    /// The index of the first command that depends on this key.
     first_use: Option<usize>,
 }
 
-/// The evaluation of one key of a command.
+/// The result of planning a command for one of its keys.
 struct Part {
-    /// `None` if the result of its step decides it.
+    /// The reply if it was computed locally, or `None` if it depends on the result of the step.
     reply: Option<Reply>,
     has_step: bool,
 }
 
-/// The first commands of a stretch, evaluated.
+/// The program steps and the known replies for a prefix of a command group.
 pub(super) struct Plan {
     read: Vec<ReadKey>,
     parts: Vec<Part>,
     steps: Vec<Step>,
-    /// For each command, the number of steps up to its end.
+    /// For each command, the total number of steps of that command and all earlier ones.
     steps_until: Vec<usize>,
-    /// The bytes of the known replies.
+    /// The total size in bytes of the replies computed locally.
     pub reply_bytes: usize,
-    /// The bytes by which the written values exceed those of the commands.
+    /// The bytes by which the written values exceed the data in the commands.
     pub grown_bytes: usize,
 }
 
 impl Plan {
-    /// Evaluates `commands` up to the first one that cannot join. `seen` belongs to `keys`, their [`keys_to_read`].
+    /// Plans `commands`, stopping before the first one that cannot be included. `keys` is the result of
+    /// [`keys_to_read`], and `seen` has the state of each of those keys.
     pub fn new(
         commands: &[&Pipelined],
         keys: &[(Bytes, bool)],
@@ -102,7 +104,7 @@ impl Plan {
         plan
     }
 
-    /// Adds one key of the next command. False if that command has to run alone.
+    /// Plans the next command for one of its keys. Returns `false` if the command has to run alone.
     fn add(&mut self, key: &Bytes, part: &OnKey, clock: Clock, value_bytes_max: usize) -> bool {
         let Ok(place) = self.read.binary_search_by(|read| read.key.cmp(key)) else {
             let Some(step) = part.step(key, clock) else { return false };
@@ -118,7 +120,8 @@ impl Plan {
         let was_there = read.slot.is_there();
         let reply = part.apply(&mut read.slot, clock, value_bytes_max);
         let change = read.slot.take_change();
-        // The key has come and gone, and a step would leave no trace of that for `WATCH`.
+        // The command created the key and deleted it again. A delete step on a missing key would leave no trace for
+        // `WATCH`.
         if !was_there && change == Some(Change::Remove) {
             return false;
         }
@@ -132,12 +135,12 @@ impl Plan {
         true
     }
 
-    /// The number of its commands.
+    /// Returns the number of commands in the plan.
     pub fn commands(&self) -> usize {
         self.steps_until.len()
     }
 
-    /// The program that makes its changes; `None` if there are none.
+    /// Takes the program that applies the planned changes, or returns `None` if there are none.
     pub fn take_program(&mut self) -> Option<Program> {
         if self.steps.is_empty() {
             return None;
@@ -152,13 +155,13 @@ impl Plan {
         Some(program)
     }
 
-    /// The number of commands that have taken effect with the first `steps` of the program.
+    /// Returns the number of commands that are complete once the first `steps` steps of the program have run.
     pub fn commands_within(&self, steps: usize) -> usize {
-        // Without a step nothing shows that the conditions have held.
+        // If no step has run, the conditions may have failed, so even the leading reads cannot be trusted.
         if steps == 0 { 0 } else { self.steps_until.partition_point(|until| *until <= steps) }
     }
 
-    /// The number of commands before the first one whose key differs in a `later` read of the same keys.
+    /// Returns the number of leading commands whose keys are unchanged in `later`, a second read of the same keys.
     pub fn commands_unchanged_in(&self, later: &[Seen]) -> usize {
         let mut commands = self.commands();
         for (read, later) in self.read.iter().zip(later) {
@@ -169,7 +172,7 @@ impl Plan {
         commands
     }
 
-    /// The replies to its first `commands`, whose steps have had these `results`.
+    /// Builds the replies to `commands`, a prefix of the planned commands, from the `results` of their steps.
     pub fn into_replies(self, commands: &[&Pipelined], results: Vec<StepResult>) -> Vec<Reply> {
         let mut planned = self.parts.into_iter();
         let mut results = results.into_iter();
@@ -195,7 +198,7 @@ mod tests {
     };
     use crate::wire::{Edit, Found, Ttl};
 
-    /// A key with the value "7".
+    /// Returns an observed key with the value "7".
     fn seen(version: u64, is_in_doubt: bool) -> Seen {
         let found = Some(Found { value: "7".into(), version, millis_left: None });
         Seen { found, unix_end: None, revision: version, removed: 0, is_in_doubt, unix_time: None }

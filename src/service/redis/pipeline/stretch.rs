@@ -1,4 +1,4 @@
-//! Chooses the commands of the next stretch.
+//! Chooses which pipelined commands form the next command group, which takes effect atomically.
 
 use std::collections::BTreeSet;
 
@@ -17,21 +17,22 @@ use crate::{
     types::{ClusterVersion, ShardId},
 };
 
-/// Bytes of the keys and values that a stretch sends.
+/// The maximum total size in bytes of the keys and values that a command group sends.
 pub(super) const STRETCH_BYTES_MAX: Threshold<usize> = threshold!("pipeline-stretch-bytes", 512 << 10);
 
-/// A command of a pipeline, with the facts that decide its stretch.
+/// A pipelined command, with the properties that determine which commands it can be grouped with.
 pub(super) struct Pipelined<'a> {
-    /// Its place in the pipeline.
+    /// The index of the command in the pipeline.
     pub place: usize,
     pub on_keys: &'a OnKeys,
-    /// The shard of its first key, as far as the routes are known.
+    /// The shard of the command's first key, if its route is known.
     pub shard: Option<ShardId>,
-    /// The shards of its keys that lie elsewhere, with repetitions.
+    /// The shards of the command's keys outside `shard`, possibly with duplicates.
     pub other_shards: Vec<Option<ShardId>>,
-    /// Whether it is a write that a shard can evaluate, so that its keys need not be read first.
+    /// Whether the command is a write that a shard can evaluate, so that its keys need not be read first.
     pub is_plain: bool,
-    /// Whether it may share a request. A command that is going to be refused runs alone, and gets its own error.
+    /// Whether the command may be grouped with others. A command that is going to be rejected runs alone, so that it
+    /// gets its own error.
     may_join: bool,
 }
 
@@ -48,7 +49,7 @@ impl<'a> Pipelined<'a> {
         described
     }
 
-    /// Takes one of `shards` for each key of the command.
+    /// Describes one command, consuming one item of `shards` for each of its keys.
     fn new(
         place: usize,
         on_keys: &'a OnKeys,
@@ -70,10 +71,10 @@ fn is_accepted<E: Env>((parts, _): &OnKeys, front: &Front<E>) -> bool {
         && check_parts(parts, &front.limits).is_ok()
 }
 
-/// What the cluster can do in one command that writes a key several times.
+/// The cluster's support for a single shard command that writes the same key several times.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Rewrites {
-    /// Plain writes, without conditions.
+    /// Only programs without conditions are supported.
     Plain,
     Conditional,
 }
@@ -85,7 +86,7 @@ impl Rewrites {
 }
 
 impl Stretch {
-    /// The longest stretch with which `lane` begins. It has at least one command.
+    /// Returns the longest valid command group at the start of `lane`. It always has at least one command.
     pub(super) fn choose(lane: &[&Pipelined], pace: &Pace, supported: Rewrites, clock: Clock) -> Stretch {
         let mut chosen = Stretch { commands: 1, keys: lane[0].on_keys.0.len(), is_one_shard: true, rewrites: false };
         let mut longer = Stretch { commands: 0, keys: 0, ..chosen };
@@ -112,11 +113,13 @@ impl Stretch {
             has_multi_key_write |= parts.len() > 1 && !is_read(command.on_keys);
             are_all_plain &= command.is_plain;
             let can_run = if longer.is_one_shard {
-                // A shard runs rewrites step by step and may stop after any step, which would tear an `MSET`.
+                // A shard runs repeated writes to a key step by step and may stop after any step, which would break the
+                // atomicity of an `MSET`.
                 let is_supported = supported == Rewrites::Conditional || are_all_plain;
                 !longer.rewrites || is_supported && !has_multi_key_write
             } else {
-                // A transaction leaves one change of each key, so watchers would miss the first value.
+                // A multi-shard transaction applies only one change per key, so watchers would miss the first of two
+                // values.
                 !has_second_value
             };
             if !can_run || bytes > STRETCH_BYTES_MAX.get() {
@@ -127,13 +130,14 @@ impl Stretch {
         chosen
     }
 
-    /// Whether its shard runs it step by step, so that each write has a version and a watch event of its own.
+    /// Returns whether the shard runs this command group step by step, so that each write gets its own version and
+    /// watch event.
     pub(super) fn is_stepwise(&self) -> bool {
         self.is_one_shard && self.rewrites
     }
 }
 
-/// Whether the write changes at most the TTL of its key.
+/// Returns whether `write` leaves the value alone, and changes at most the TTL.
 fn keeps_value(write: &OnKey, clock: Clock) -> bool {
     match write {
         OnKey::Expire(expiry, _) | OnKey::GetAndExpire(expiry) => expiry.ttl(clock).is_some(),
@@ -163,14 +167,14 @@ pub(super) mod tests {
         pipeline.split("; ").map(command).collect()
     }
 
-    /// The first letter of a key names its shard.
+    /// Describes test commands, using the first byte of each key as its shard id.
     pub fn described(commands: &[OnKeys]) -> Vec<Pipelined<'_>> {
         let mut shards = commands.iter().flat_map(|(parts, _)| parts).map(|(key, _)| Some(ShardId(key[0].into())));
         let describe = |(place, on_keys)| Pipelined::new(place, on_keys, &mut shards, CLOCK, true);
         commands.iter().enumerate().map(describe).collect()
     }
 
-    /// The length of the first stretch, and whether it runs step by step.
+    /// Returns the number of commands in the first command group, and whether it runs step by step.
     fn first(pipeline: &'static str, supported: Rewrites) -> (usize, bool) {
         let commands = parsed(pipeline);
         let commands = described(&commands);

@@ -1,4 +1,4 @@
-//! The limits of the scripts of one transaction.
+//! The resource limits shared by the scripts of one transaction.
 
 use std::{
     cell::{Cell, RefCell},
@@ -11,26 +11,27 @@ use crate::{
     types::{Instant, Rng},
 };
 
-/// Instructions of Lua, and steps of library functions.
+/// The maximum number of steps per transaction, counting Lua instructions and the work done in library functions.
 const STEPS_MAX: u64 = 20_000_000;
-/// One instruction may copy or compare megabytes, so the time is limited too.
+/// The time limit for the scripts of a transaction. Counting steps is not enough, since one instruction may copy or
+/// compare megabytes.
 const TIME_MAX: Duration = Duration::from_secs(1);
-/// Bytes of a Lua state, however much memory there is.
+/// The maximum size of a Lua state in bytes, however much memory the node has.
 const MEMORY_MAX: usize = 64 << 20;
 
-/// The steps, the time and the memory that scripts may still use.
+/// The steps, time and memory that the scripts of a transaction may still use.
 pub struct Budget {
     steps: Cell<u64>,
     now: Box<dyn Fn() -> Instant>,
     until: Instant,
     pub memory_max: usize,
     pub rng: RefCell<Rng>,
-    /// The reason why the transaction is given up.
+    /// The reason why the transaction has been aborted, if it has.
     end: RefCell<Option<String>>,
 }
 
 impl Budget {
-    /// The time counts from now on.
+    /// Creates a full budget, whose time limit starts now.
     pub fn new<E: Env>(front: &Front<E>, rng: Rng) -> Budget {
         let env = front.env.clone();
         Budget {
@@ -43,7 +44,7 @@ impl Budget {
         }
     }
 
-    /// Fails from the first limit on that is passed.
+    /// Consumes `steps` steps. Once any limit has been exceeded, this and all later calls fail.
     pub fn spend(&self, steps: u64) -> mlua::Result<()> {
         let Some(left) = self.steps.get().checked_sub(steps) else {
             return Err(self.give_up(format!("the script takes more than {STEPS_MAX} instructions")));
@@ -55,7 +56,7 @@ impl Budget {
         Ok(())
     }
 
-    /// Ends the transaction, and gives the error that ends the script. The first reason counts.
+    /// Aborts the transaction, and returns the Lua error that terminates the script. Only the first reason is kept.
     pub fn give_up(&self, why: String) -> mlua::Error {
         self.end.borrow_mut().get_or_insert(why);
         mlua::Error::runtime("the script is ended")
@@ -65,7 +66,7 @@ impl Budget {
         self.give_up(format!("the script takes more than {} bytes of memory", self.memory_max))
     }
 
-    /// The reason why the transaction is given up, if it is.
+    /// Returns the reason why the transaction has been aborted, if it has.
     pub fn end(&self) -> Option<String> {
         self.end.borrow().clone()
     }

@@ -1,4 +1,4 @@
-//! The scripts that this node knows, and the commands that name them.
+//! The node's script cache, and the commands that load and look up scripts.
 
 use std::{
     collections::BTreeMap,
@@ -27,29 +27,31 @@ use crate::{
     wire::KeyUse,
 };
 
-/// Bytes of a script. Lua's compiler cannot be interrupted, and takes quadratic time for some texts.
+/// The maximum size of a script in bytes. Lua's compiler cannot be interrupted, and takes quadratic time on some
+/// inputs.
 const SOURCE_BYTES_MAX: usize = 64 << 10;
-/// Scripts in one cache. A new one takes the place of the one with the lowest [`Rank`].
+/// The maximum number of scripts in one cache. A new script evicts the one with the lowest [`Rank`].
 const SCRIPTS_MAX: usize = 4096;
-/// Bytes of all of them.
+/// The maximum total size in bytes of the scripts in one cache.
 const CACHE_BYTES_MAX: usize = 4 << 20;
-/// Scripts that run at once. Each takes a thread, and memory.
+/// The maximum number of scripts that run concurrently. Each needs a thread, and memory.
 const RUNNING_MAX: usize = 2;
 
-/// The scripts of a node.
+/// A node's cached scripts, and the limit on concurrently running scripts.
 pub struct Scripts {
     caches: Mutex<Caches>,
     turns: Turns,
 }
 
-/// Users that may write nothing have a cache of their own, or they could evict all scripts of the others by loading many.
-/// Every user finds the scripts of both.
+/// Separate script caches for users with and without write permission, so that read-only users cannot evict everyone
+/// else's scripts by loading many. Lookups search both caches.
 #[derive(Default)]
 struct Caches {
     of_writers: Known,
     of_readers: Known,
 }
 
+/// A size-limited cache of script sources by SHA-1.
 #[derive(Default)]
 struct Known {
     by_sha: BTreeMap<String, (Bytes, Rank)>,
@@ -58,20 +60,20 @@ struct Known {
     uses: u64,
 }
 
-/// The claim of a script to stay in the cache.
+/// The eviction priority of a cached script. The lowest rank is evicted first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
-    /// Whether a client has loaded it or called it by its hash. Inside `MULTI` or a pipeline such a client cannot load
-    /// it again, while a client of `EVAL` loses nothing.
+    /// Whether a client has loaded the script with `SCRIPT LOAD`, or referred to it by its hash. Such a client cannot
+    /// reload the script inside `MULTI` or a pipeline, whereas eviction is harmless to a client that uses `EVAL`.
     is_named: bool,
     last_use: u64,
 }
 
-/// The line in which scripts wait for a thread.
+/// Limits the number of scripts that run concurrently. Further scripts wait for a thread.
 #[derive(Clone)]
 pub struct Turns(Arc<Semaphore>);
 
-/// A script with its arguments.
+/// An invocation of a script, with its keys and arguments.
 #[derive(Clone)]
 pub struct Call {
     pub script: Script,
@@ -79,14 +81,15 @@ pub struct Call {
 }
 
 impl Call {
-    /// Its declared keys, with repetitions.
+    /// Returns the declared keys with their kinds of access, possibly with duplicates.
     pub fn uses(&self) -> impl Iterator<Item = (&Bytes, KeyUse)> {
         self.script.keys.iter().map(|key| (key, if self.script.may_write { KeyUse::UPDATE } else { KeyUse::READ }))
     }
 }
 
 impl Turns {
-    /// Runs `work` outside of the runtime. It keeps its turn to its end, also if the client has gone.
+    /// Waits for a permit, and runs `work` on a thread outside the async runtime. The permit is held until `work`
+    /// returns, even if the client has disconnected.
     pub async fn run<E: Env, T: Send + 'static>(
         &self,
         batch: &Batch<E>,
@@ -116,13 +119,14 @@ impl Scripts {
         self.caches.lock().expect("no holder panics")
     }
 
-    /// The number of scripts, and their bytes.
+    /// Returns the number of cached scripts, and their total size in bytes.
     pub fn size(&self) -> (usize, usize) {
         let Caches { of_writers, of_readers } = &*self.caches();
         (of_writers.by_sha.len() + of_readers.by_sha.len(), of_writers.bytes + of_readers.bytes)
     }
 
-    /// Reads `EVAL` or one of its kin. The inner error is the reply.
+    /// Parses `EVAL`, `EVALSHA` or one of their read-only variants, and loads or looks up the script. The inner error
+    /// is the message for the client.
     pub async fn call<E: Env>(
         &self,
         name: Name,
@@ -150,7 +154,7 @@ impl Scripts {
         }))
     }
 
-    /// `SCRIPT LOAD`, `SCRIPT EXISTS` and `SCRIPT FLUSH`.
+    /// Handles `SCRIPT LOAD`, `SCRIPT EXISTS` and `SCRIPT FLUSH`.
     pub async fn command<E: Env>(&self, args: &[Bytes], batch: &Batch<E>) -> Result<Reply, Halt> {
         let is_mode = |mode: &Bytes| matches!(&word_of(mode)[..], "SYNC" | "ASYNC");
         Ok(match (&word_of(&args[0])[..], &args[1..]) {
@@ -174,7 +178,7 @@ impl Scripts {
         source.map(|source| (sha, source))
     }
 
-    /// Keeps a script if it compiles, and gives its name. The inner error is the reply.
+    /// Compiles a script, caches it, and returns its SHA-1. The inner error is the message for the client.
     async fn load<E: Env>(
         &self,
         source: &Bytes,
@@ -185,7 +189,7 @@ impl Scripts {
             return Ok(Err(format!("ERR script: {} bytes; 0 to {SOURCE_BYTES_MAX} are valid", source.len())));
         }
         let sha = sha1_hex(source);
-        // Two texts may have one SHA-1. Then the first one keeps the name.
+        // Compare the sources too, since SHA-1 hashes can collide. The script that was cached first keeps the hash.
         if self.caches().of(batch.front.caller()).touch(&sha, is_named).as_ref() == Some(source) {
             return Ok(Ok(sha));
         }
@@ -199,14 +203,14 @@ impl Scripts {
 }
 
 impl Caches {
-    /// The cache that keeps the scripts of `caller`.
+    /// Returns the cache that stores the scripts of `caller`.
     fn of(&mut self, caller: &Caller) -> &mut Known {
         if caller.is_read_only() { &mut self.of_readers } else { &mut self.of_writers }
     }
 }
 
 impl Known {
-    /// The text of a script, which counts as used now.
+    /// Returns the source of a cached script, and marks the script as recently used.
     fn touch(&mut self, sha: &str, is_named: bool) -> Option<Bytes> {
         let (source, rank) = self.by_sha.get_mut(sha)?;
         let sha = self.by_rank.remove(rank).expect("each script has a rank");
@@ -233,7 +237,7 @@ impl Known {
     }
 }
 
-/// The first `count` arguments, and the others.
+/// Splits the arguments of a script into its `count` keys and the remaining arguments.
 fn split_keys<'a>(count: &Bytes, args: &'a [Bytes]) -> Result<(&'a [Bytes], &'a [Bytes]), String> {
     let count = usize::try_from(integer(count)?).map_err(|_| "ERR Number of keys can't be negative")?;
     args.split_at_checked(count).ok_or_else(|| "ERR Number of keys can't be greater than number of args".into())

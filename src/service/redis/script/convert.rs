@@ -1,4 +1,4 @@
-//! Between values of Lua and replies, by the rules of Redis.
+//! Converts between Lua values and RESP replies, following the rules of Redis.
 
 use bytes::Bytes;
 use mlua::{Lua, Table, Value};
@@ -7,15 +7,15 @@ use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use super::budget::Budget;
 use crate::redis::resp::Reply;
 
-/// Tables within tables of a reply. A table may contain itself.
+/// The maximum nesting depth of a script's reply. A limit is needed because a table may contain itself.
 const DEPTH_MAX: usize = 100;
 
 pub(super) fn sha1_hex(bytes: &[u8]) -> String {
     digest(&SHA1_FOR_LEGACY_USE_ONLY, bytes).as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// The reply of a command, as the script sees it. Lua compares a new string with all that have its hash, so a long
-/// list can take long.
+/// Converts a command's reply into a Lua value. Each item is charged to the budget, since Lua compares a new string
+/// with all strings that have the same hash, which can make a long list slow.
 pub(super) fn to_lua(lua: &Lua, budget: &Budget, reply: Reply) -> mlua::Result<Value> {
     budget.spend(1)?;
     Ok(match reply {
@@ -33,7 +33,8 @@ pub(super) fn to_lua(lua: &Lua, budget: &Budget, reply: Reply) -> mlua::Result<V
     })
 }
 
-/// Makes the reply of a script. A short table may name a long string many times, so the bytes are counted.
+/// Converts a script's return value into a reply. The reply's size is limited, since a small table may refer to a long
+/// string many times.
 pub(super) struct Replier<'a> {
     pub budget: &'a Budget,
     pub bytes_left: usize,
@@ -99,7 +100,7 @@ impl Replier<'_> {
         }
     }
 
-    /// The field `name` as a line, if it is a string.
+    /// Returns the field `name` if it is a string, with control characters replaced by spaces.
     pub fn field(&mut self, table: &Table, name: &str) -> mlua::Result<Option<String>> {
         let Value::String(text) = table.raw_get(name)? else { return Ok(None) };
         self.take(text.as_bytes().len())?;

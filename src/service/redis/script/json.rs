@@ -1,19 +1,20 @@
-//! `cjson.decode`. It makes Lua's values directly, so that they count as the script's memory.
+//! Implements `cjson.decode`. The parser creates Lua values directly, so that they count towards the script's memory
+//! limit.
 //!
-//! serde_json cannot do this, because cjson takes more than JSON: any number of `tonumber`, such as the `Infinity` and
-//! `NaN` that Python writes, and strings of any bytes, which `cjson.encode` writes itself.
+//! serde_json cannot be used, because cjson accepts more than JSON: any number that `tonumber` accepts, such as the
+//! `Infinity` and `NaN` that Python writes, and strings of arbitrary bytes, which `cjson.encode` itself produces.
 
 use mlua::{Lua, Table, Value};
 
 use super::budget::Budget;
 
-/// Arrays and objects within each other, as in cjson.
+/// The maximum nesting depth of arrays and objects, as in cjson.
 const DEPTH_MAX: usize = 1000;
 
-/// The reason why a text has no value.
+/// The reason why a JSON text could not be decoded.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DecodeError {
-    /// The script may catch this error.
+    /// The text is not valid JSON. The script may catch this error.
     #[error("cjson.decode: expected {expected} at character {}", .at + 1)]
     Syntax { expected: &'static str, at: usize },
     /// The script has exceeded a limit.
@@ -21,7 +22,7 @@ pub(super) enum DecodeError {
     Limit(#[from] mlua::Error),
 }
 
-/// The value of a JSON text, in which `null` is `cjson.null`.
+/// Decodes a JSON text into a Lua value. `null` becomes `cjson.null`.
 pub(super) fn decode(lua: &Lua, budget: &Budget, text: &[u8]) -> Result<Value, DecodeError> {
     let mut parser = Parser { lua, budget, text, at: 0 };
     let value = parser.value()?;
@@ -37,16 +38,17 @@ struct Parser<'a> {
     at: usize,
 }
 
-/// An array or an object whose closing bracket is still to come.
+/// An array or an object whose closing bracket has not been read yet.
 struct OpenTable {
     table: Table,
-    /// That bracket.
+    /// The expected closing bracket, `]` or `}`.
     end: u8,
     items: i64,
 }
 
 impl<'a> Parser<'a> {
-    /// This is a loop, because [`DEPTH_MAX`] recursive calls can overflow the stack of the thread.
+    /// Parses a complete value. Uses a loop rather than recursion, because [`DEPTH_MAX`] nested calls could overflow
+    /// the thread's stack.
     fn value(&mut self) -> Result<Value, DecodeError> {
         let mut open = Vec::new();
         let root = self.begin_value(&mut open)?;
@@ -66,7 +68,8 @@ impl<'a> Parser<'a> {
         Ok(root)
     }
 
-    /// The next value. A table is still empty, and is added to `open`.
+    /// Parses the start of the next value. An array or an object is returned as an empty table, and pushed onto `open`
+    /// to be filled.
     fn begin_value(&mut self, open: &mut Vec<OpenTable>) -> Result<Value, DecodeError> {
         self.budget.spend(1)?;
         let end = match self.peek() {
@@ -99,7 +102,7 @@ impl<'a> Parser<'a> {
             word => {
                 let number = match str::from_utf8(word).ok().and_then(|word| word.parse().ok()) {
                     Some(decimal) => Some(decimal),
-                    // Lua also reads hexadecimal numbers.
+                    // Fall back to Lua's conversion, which also accepts hexadecimal numbers.
                     None => self.lua.coerce_number(Value::String(self.lua.create_string(word)?))?,
                 };
                 number.map(Value::Number).ok_or(invalid)
@@ -125,7 +128,7 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// The letter for the bytes after a backslash.
+    /// Parses the escape sequence after a backslash, and returns the character that it denotes.
     fn escape(&mut self) -> Option<char> {
         match self.take(1)?[0] {
             byte @ (b'"' | b'\\' | b'/') => Some(byte.into()),
@@ -149,13 +152,13 @@ impl<'a> Parser<'a> {
         self.take(4)?.iter().try_fold(0, |unit, digit| Some(unit * 16 + char::from(*digit).to_digit(16)? as u16))
     }
 
-    /// Skips white space, and gives the byte after it.
+    /// Skips white space, and returns the next byte without consuming it.
     fn peek(&mut self) -> Option<u8> {
         self.take_while(|byte| b" \t\r\n".contains(&byte));
         self.text.get(self.at).copied()
     }
 
-    /// Skips `byte` if it is the next token.
+    /// Consumes `byte` if it is the next token, and returns whether it was.
     fn skip(&mut self, byte: u8) -> bool {
         let is_next = self.peek() == Some(byte);
         self.at += usize::from(is_next);

@@ -1,11 +1,11 @@
-//! Lua scripts. The node that is asked evaluates a script while the declared keys are locked, so no replica ever runs a
-//! script.
+//! Lua scripts. The node that receives a script evaluates it while its declared keys are locked, so replicas never
+//! execute scripts.
 //!
 //! Invariants:
-//! - each script gets a new Lua state, on a thread outside of the runtime (by construction);
-//! - a script reaches nothing but its arguments and its declared keys (test `the_replies_are_those_of_the_list`);
-//! - a script that passes a limit ends, whatever it catches, and its transaction changes nothing
-//!   (test `a_script_ends_at_its_limits_and_leaves_nothing`).
+//! - each script runs in a new Lua state, on a thread outside the async runtime (by construction);
+//! - a script can access only its arguments and its declared keys (test `the_replies_are_those_of_the_list`);
+//! - a script that exceeds a limit is terminated, even if it catches errors, and its transaction changes nothing (test
+//!   `a_script_ends_at_its_limits_and_leaves_nothing`).
 
 mod budget;
 mod cache;

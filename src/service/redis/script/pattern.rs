@@ -1,42 +1,42 @@
-//! The patterns of Lua 5.1. Its own matcher cannot be interrupted, takes exponential time for some patterns, and
-//! overflows the stack for long ones. This one counts its steps and its depth.
+//! A matcher for Lua 5.1 patterns that limits its steps and recursion depth. Lua's own matcher cannot be interrupted,
+//! takes exponential time for some patterns, and overflows the stack for long ones.
 
 use std::ops::Range;
 
-/// Repetitions and captures of one match, each of which takes a frame of the stack.
+/// The maximum recursion depth of a match. Each repetition and capture takes one stack frame.
 const DEPTH_MAX: usize = 200;
 const CAPTURES_MAX: usize = 32;
-/// Steps that are paid for at once.
+/// The number of steps that accumulate before they are charged to the script's budget.
 const OWED_MAX: u64 = 4096;
 
-/// A part of the text that a pattern has marked.
+/// A part of the text that a pattern has captured.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Capture {
-    /// It begins here, and has no end yet.
+    /// A capture that starts at this offset and has not been closed yet.
     Open(usize),
     Text(Range<usize>),
-    /// Of `()`.
+    /// A position capture, written `()` in the pattern.
     Place(usize),
 }
 
-/// The reason why a search has no result.
+/// The reason why a pattern search failed.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Stop {
-    /// The pattern is wrong. These are the words of Lua.
+    /// The pattern is invalid. The message is the one that Lua would raise.
     Wrong(&'static str),
     OutOfSteps,
-    /// The match needs more than [`DEPTH_MAX`] frames. Lua 5.1 has no such limit.
+    /// The match needs more than [`DEPTH_MAX`] stack frames. Lua 5.1 has no such limit.
     TooDeep,
 }
 
-/// A search in one text.
+/// The state of a pattern search in one text.
 pub(super) struct Search<'a> {
     text: &'a [u8],
-    /// Takes steps, and says whether the search may go on.
+    /// Charges steps to the script's budget, and returns whether the search may continue.
     pay: &'a dyn Fn(u64) -> bool,
-    /// The steps that are not paid for yet.
+    /// The steps that have not been charged to the budget yet.
     pub owed: u64,
-    /// Those of the match, after one is found.
+    /// The captures of the match, once one has been found.
     pub captures: Vec<Capture>,
 }
 
@@ -45,7 +45,7 @@ impl<'a> Search<'a> {
         Search { text, pay, owed: 0, captures: Vec::new() }
     }
 
-    /// The first match that begins at `from`, or later unless it `is_anchored`.
+    /// Returns the first match that starts at or after `from`. If `is_anchored` is set, the match must start at `from`.
     pub fn find(&mut self, pattern: &[u8], from: usize, is_anchored: bool) -> Result<Option<Range<usize>>, Stop> {
         for start in from..=if is_anchored { from } else { self.text.len() } {
             if let Some(end) = self.rest(start, pattern, 0)? {
@@ -56,7 +56,7 @@ impl<'a> Search<'a> {
         Ok(None)
     }
 
-    /// The first place of `wanted` itself.
+    /// Returns the first literal occurrence of `wanted` at or after `from`.
     pub fn find_plain(&mut self, wanted: &[u8], from: usize) -> Result<Option<Range<usize>>, Stop> {
         for start in from..=self.text.len() {
             if self.has_at(start, wanted)? {
@@ -76,7 +76,7 @@ impl<'a> Search<'a> {
         self.spend(1 + same).map(|()| same == wanted.len())
     }
 
-    /// The end of the match of `pattern` that begins `at` this place.
+    /// Matches `pattern` at the offset `at`, and returns the end of the match.
     fn rest(&mut self, mut at: usize, mut pattern: &[u8], depth: usize) -> Result<Option<usize>, Stop> {
         if depth > DEPTH_MAX {
             return Err(Stop::TooDeep);
@@ -158,7 +158,7 @@ impl<'a> Search<'a> {
         Ok(found)
     }
 
-    /// `%1`: the text of an earlier capture.
+    /// Matches a back-reference such as `%1`, which repeats the text of an earlier capture.
     fn again(&mut self, at: usize, digit: u8) -> Result<Option<usize>, Stop> {
         match self.captures.get(usize::from(digit.wrapping_sub(b'1'))).cloned() {
             Some(Capture::Text(range)) => Ok(self.has_at(at, &self.text[range.clone()])?.then_some(at + range.len())),
@@ -167,7 +167,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// `%b()`.
+    /// Matches a balanced pair of delimiters, as in `%b()`, and returns the end of the match.
     fn balanced(&mut self, at: usize, open: u8, close: u8) -> Result<Option<usize>, Stop> {
         if self.text.get(at) != Some(&open) {
             return Ok(None);
@@ -183,7 +183,8 @@ impl<'a> Search<'a> {
         Ok(None)
     }
 
-    /// `%f[set]`: gives the pattern after the set, if the set begins to match here.
+    /// Matches the frontier `%f[set]`, where the byte at `at` is in the set and the previous byte is not. Returns the
+    /// pattern after the set.
     fn frontier<'p>(&mut self, at: usize, pattern: &'p [u8]) -> Result<Option<&'p [u8]>, Stop> {
         if pattern.first() != Some(&b'[') {
             return Err(Stop::Wrong("missing '[' after '%f' in pattern"));
@@ -193,7 +194,7 @@ impl<'a> Search<'a> {
         Ok((!is_in(set, letter(at.checked_sub(1))) && is_in(set, letter(Some(at)))).then_some(rest))
     }
 
-    /// The item for one letter that begins `pattern`, and the rest.
+    /// Splits `pattern` into its leading single-character class and the rest.
     fn class<'p>(&mut self, pattern: &'p [u8]) -> Result<(&'p [u8], &'p [u8]), Stop> {
         let length = match pattern {
             [b'%'] => return Err(Stop::Wrong("malformed pattern (ends with '%')")),
@@ -209,7 +210,7 @@ impl<'a> Search<'a> {
     }
 }
 
-/// The bytes of the set that begins `pattern`, with its brackets. Its first letter may be a bracket too.
+/// Returns the length of the set at the start of `pattern`, including its brackets. The first member may itself be `]`.
 fn set_length(pattern: &[u8]) -> Option<usize> {
     let mut at = if pattern.get(1) == Some(&b'^') { 2 } else { 1 };
     loop {
@@ -245,7 +246,8 @@ fn is_member(mut members: &[u8], letter: u8) -> bool {
     }
 }
 
-/// `%a` and its kin. A capital means the opposite, and any other `name` means itself.
+/// Returns whether `letter` is in the class `%name`, such as `%a`. An upper-case name negates the class, and any other
+/// byte matches itself.
 fn is_of_kind(name: u8, letter: u8) -> bool {
     let is_of = match name.to_ascii_lowercase() {
         b'a' => letter.is_ascii_alphabetic(),

@@ -1,5 +1,5 @@
--- Runs before each script. It removes or replaces the functions that reach outside of the state, or that can run for long without an
--- instruction of Lua, and adds the libraries of Redis. It returns the function that runs a script.
+-- Sets up the sandbox before each script, and returns the function that runs the script. Removes or replaces functions
+-- that can escape the Lua state or run for long without executing a Lua instruction, and adds the Redis libraries.
 local host = ...
 local error, next, rawget, select, tonumber, tostring, type = error, next, rawget, select, tonumber, tostring, type
 local raw_pcall, raw_unpack, setmetatable = pcall, unpack, setmetatable
@@ -8,18 +8,18 @@ local concat, insert, remove, sort = table.concat, table.insert, table.remove, t
 local abs, floor = math.abs, math.floor
 local spend, search = host.spend, host.search
 
--- A coroutine or a finalizer would run without the hook that counts instructions.
+-- Remove unsafe globals. A coroutine or a finalizer would run without the hook that counts instructions.
 coroutine, dofile, getfenv, load, loadfile, loadstring, newproxy, print, setfenv = nil
 string.dump = nil
 
--- A script for Redis does not expect that these are missing, so an error about one ends its transaction and leaves no half
--- of it. A script that catches the error has probed for the library, and goes on.
+-- Globals that Redis has and this sandbox lacks. An uncaught error about one aborts the transaction, so that the script
+-- is not left half applied. A script that catches the error is testing for the library, and may continue.
 local missing_globals = { bit = 1, cmsgpack = 1, coroutine = 1, load = 1, loadstring = 1, os = 1, struct = 1 }
 
--- The missing libraries and functions that the script has asked for, by the pattern of the error that their use raises.
+-- The missing libraries and functions that the script has accessed, keyed by the pattern of the error that they cause.
 local lacked = {}
 
--- A missing function of a library is nil, since scripts test for those of newer versions. Only its call is an error.
+-- Declares unsupported library functions. They read as nil, since scripts test for features. Only calling one fails.
 local function lacks(library, prefix, names)
     setmetatable(library, {
         __index = function(_, name)
@@ -28,7 +28,7 @@ local function lacks(library, prefix, names)
     })
 end
 
--- No script catches the end of its steps, its time or its memory.
+-- Filters the results of pcall, so that a script cannot catch the error for exceeding its step, time or memory limit.
 local function caught(is_done, ...)
     if is_done then return true, ... end
     local why = ...
@@ -38,7 +38,7 @@ end
 
 local function try(f, ...) return caught(raw_pcall(f, ...)) end
 
--- As in Redis 7, the error of a command is a table that is caught as its text.
+-- Converts a command's error table into its message, which is what pcall returns in Redis 7.
 local function as_text(is_done, ...)
     local why = ...
     if not is_done and type(why) == "table" and type(rawget(why, "err")) == "string" then return false, why.err end
@@ -47,7 +47,7 @@ end
 
 function pcall(f, ...) return as_text(try(f, ...)) end
 
--- Lua's own calls the handler where the error is raised. That may be inside of the hook, where nothing is counted.
+-- The built-in xpcall runs the handler where the error is raised, possibly in the hook, where steps are not counted.
 function xpcall(f, handler)
     local function handled(is_done, ...)
         if is_done then return true, ... end
@@ -56,13 +56,13 @@ function xpcall(f, handler)
     return handled(try(f))
 end
 
--- The host returns false and the reason for an error that a script may catch.
+-- Unwraps the result of a host function, which returns false and a message for an error that the script may catch.
 local function raised(is_done, ...)
     if is_done then return ... end
     error((...), 0)
 end
 
--- Lua's own functions take a C int, which must not overflow.
+-- Converts an argument to a clamped integer. The built-in functions take a C int, which must not overflow.
 local function whole(value, default, most)
     local number = value == nil and default or tonumber(value)
     if not number or number ~= number then error("bad argument (number expected, got " .. type(value) .. ")", 3) end
@@ -79,7 +79,7 @@ local function text_of(value)
     return value
 end
 
--- The length of a small table can be a billion, and these functions go through all of it.
+-- Bound the work of the table functions: a small sparse table can have a length of a billion, and they iterate over it.
 function unpack(list, first, last)
     first, last = whole(first, 1), whole(last, #list)
     if last - first >= 8000 then error("too many results to unpack", 2) end
@@ -120,7 +120,7 @@ end
 
 function string.rep(text, times) return text == "" and "" or rep(text, times) end
 
--- Patterns. `search` gives the first and the last place of a match, and its captures.
+-- Pattern matching. `search` returns the first and the last position of a match, followed by its captures.
 local function start_of(text, at)
     at = whole(at, 1)
     if at < 0 then at = #text + at + 1 end
@@ -200,7 +200,7 @@ function string.gsub(text, pattern, with, most)
     return concat(parts) .. sub(text, kept + 1), count
 end
 
--- Lua's own generator is that of the whole process.
+-- Use the host's generator, since the built-in one is shared by the whole process.
 function math.random(low, high)
     if low == nil then return host.random() end
     if high == nil then low, high = 1, low end
@@ -262,10 +262,10 @@ redis = {
     REPL_NONE = 0, REPL_AOF = 1, REPL_REPLICA = 2, REPL_SLAVE = 2, REPL_ALL = 3,
     REDIS_VERSION = host.version, REDIS_VERSION_NUM = host.version_number,
     pcall = function(...) return command(false, ...) end,
-    -- Redis ignores these two outside of its debugger.
+    -- Redis ignores `breakpoint` and `debug` outside of its debugger.
     breakpoint = function() return false end,
     debug = function() end,
-    -- Scripts for Redis before 5 begin with this.
+    -- Scripts written for versions before Redis 5 call this first.
     replicate_commands = function() return true end,
 }
 
@@ -283,7 +283,7 @@ function redis.sha1hex(...)
     return host.sha1(is_text((...)) and text_of((...)) or "")
 end
 
--- Every write is replicated, whatever the script asks for.
+-- Validates the flags and otherwise ignores them, since every write is replicated.
 function redis.set_repl(flags)
     flags = whole(flags)
     if flags < 0 or flags > 3 then error({ err = "ERR Invalid replication flags. Use REPL_AOF, REPL_REPLICA, REPL_ALL or REPL_NONE." }) end
@@ -293,7 +293,7 @@ function redis.status_reply(text)
     return is_text(text) and { ok = text_of(text) } or { err = "ERR wrong number or type of arguments" }
 end
 
--- An error of one word gets the usual name.
+-- Builds an error reply. A message of a single word is prefixed with the error code ERR.
 function redis.error_reply(text)
     if not is_text(text) then return { err = "ERR wrong number or type of arguments" } end
     text = text_of(text)

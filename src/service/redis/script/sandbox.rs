@@ -1,4 +1,5 @@
-//! Runs one script in a Lua state of its own. `prelude.lua` builds its libraries on the functions of the host here.
+//! Runs one script in its own Lua state. `prelude.lua` builds the script's libraries on top of the host functions
+//! defined here.
 
 use std::{cell::RefCell, collections::BTreeSet, rc::Rc, time::Duration};
 
@@ -30,14 +31,15 @@ use mlua::{
     chunk::ChunkMode,
 };
 
-/// Instructions between two looks at the budget. A comparison of two long strings may take a tenth of a second.
+/// The number of Lua instructions between checks of the budget. It is low because one comparison of long strings can
+/// take a tenth of a second.
 const HOOK_STEPS: u32 = 20;
-/// Bytes of a script's text that an error or a line of the log shows.
+/// The maximum number of bytes of script-supplied text quoted in an error message or a log line.
 const SHOWN_BYTES_MAX: usize = 256;
-/// The name of a script in Lua's messages.
+/// The chunk name under which a script appears in Lua's error messages.
 const CHUNK: &str = "@user_script";
 
-/// A script with its arguments.
+/// A script's source, with the keys and arguments of one call.
 #[derive(Clone)]
 pub struct Script {
     pub sha: String,
@@ -47,7 +49,7 @@ pub struct Script {
     pub may_write: bool,
 }
 
-/// Whether `source` is a script. The error is the reply.
+/// Checks that `source` compiles. The error is the message for the client.
 pub(super) fn compile(source: &[u8], budget: &Budget) -> Result<(), String> {
     let compiled = new_state(StdLib::NONE, budget).and_then(|lua| function_of(&lua, source).map(drop));
     compiled.map_err(|error| {
@@ -56,8 +58,8 @@ pub(super) fn compile(source: &[u8], budget: &Budget) -> Result<(), String> {
     })
 }
 
-/// Runs a script on the keys of `draft`. As in Redis, its writes stay if it raises an error. After a failure the whole
-/// transaction must be given up.
+/// Runs a script on the keys in `draft`. As in Redis, a script that raises an error keeps its earlier writes, and the
+/// error becomes its reply. After an `Err`, the whole transaction must be aborted.
 pub fn run(script: &Script, draft: &mut Draft, budget: &Rc<Budget>) -> Result<Reply, Error> {
     let result = evaluate(script, draft, budget);
     if matches!(result, Err(mlua::Error::MemoryError(_))) {
@@ -74,7 +76,7 @@ fn new_state(libraries: StdLib, budget: &Budget) -> mlua::Result<Lua> {
 }
 
 fn function_of(lua: &Lua, source: &[u8]) -> mlua::Result<Function> {
-    // Lua does not verify bytecode, which can reach any memory of the process.
+    // Accept source text only. Lua does not verify bytecode, which could access any memory of the process.
     lua.load(source).set_name(CHUNK).set_mode(ChunkMode::Text).into_function()
 }
 
@@ -93,7 +95,8 @@ fn evaluate(script: &Script, draft: &mut Draft, budget: &Rc<Budget>) -> mlua::Re
         lua.set_hook(HookTriggers::new().every_nth_instruction(HOOK_STEPS), count)?;
         runner.call(function_of(&lua, &script.source)?)
     })?;
-    // The hook misses a short script, of which a transaction may have thousands.
+    // Check the time limit here too: the hook never fires for a very short script, and a transaction may have thousands
+    // of those.
     budget.spend(0)?;
     let (false, Value::Table(error)) = (is_done, &result) else { return replier.reply(&result, 0) };
     let why = replier.field(error, "err")?.unwrap_or_else(|| "ERR unknown error".into());
@@ -103,8 +106,8 @@ fn evaluate(script: &Script, draft: &mut Draft, budget: &Rc<Budget>) -> mlua::Re
     Ok(Reply::Error(format!("{why} script: {}{place}", script.sha)))
 }
 
-/// The table of functions for the prelude. An error of one of them ends the script; a mistake that the script may
-/// catch is a result.
+/// Builds the table of host functions for the prelude. An `Err` from one of them terminates the script, so errors that
+/// the script may catch are returned as values.
 fn host(lua: &Lua, script: &Script, budget: &Rc<Budget>) -> mlua::Result<Table> {
     let host = lua.create_table()?;
     let keys = script.keys.iter().cloned().map(empty_key::named).collect();
@@ -159,16 +162,16 @@ impl Functions<'_> {
     }
 }
 
-/// The line of the script that has called the library.
+/// Returns the line in the user's script from which the library was called.
 fn script_line(lua: &Lua) -> Option<usize> {
     let line =
         |frame: &mlua::debug::Debug| frame.current_line().filter(|_| frame.source().source.as_deref() == Some(CHUNK));
     (1..5).find_map(|level| lua.inspect_stack(level, line).flatten())
 }
 
-/// Searches from a place that counts from zero. Gives true, and the first and last place of the match with its
-/// captures, or nil. In the `mode` of `gmatch`, which is `each`, a `^` is no anchor. In that of `find` a lone `)`
-/// is a letter.
+/// Searches `text` for a Lua pattern, starting at the zero-based offset `from`. Returns `true` followed by the first
+/// and last position of the match and its captures, or by nil if there is no match. In the mode `each`, used by
+/// `gmatch`, `^` is not an anchor. In the mode `find`, a lone `)` is a literal.
 fn search(
     lua: &Lua,
     budget: &Budget,
@@ -203,7 +206,7 @@ fn search(
     Ok(values)
 }
 
-/// A string as `cjson.encode` writes it, which leaves bytes beyond ASCII as they are.
+/// Quotes a string as `cjson.encode` does, leaving non-ASCII bytes unchanged.
 fn quote(lua: &Lua, budget: &Budget, text: LuaString) -> mlua::Result<(bool, LuaString)> {
     budget.spend(text.as_bytes().len() as u64)?;
     let mut quoted = vec![b'"'];
@@ -222,7 +225,7 @@ fn quote(lua: &Lua, budget: &Budget, text: LuaString) -> mlua::Result<(bool, Lua
     Ok((true, lua.create_string(quoted)?))
 }
 
-/// Runs the commands of a script.
+/// Executes the Redis commands that a script calls.
 struct Commands<'a> {
     script: &'a Script,
     declared: BTreeSet<&'a Bytes>,
@@ -231,8 +234,8 @@ struct Commands<'a> {
 }
 
 impl Commands<'_> {
-    /// A script for Redis does not expect that a command or a database is missing. So a command that `must_be_known`
-    /// ends the transaction then, and leaves no half of it.
+    /// Executes one command of the script. If `must_be_known` is set, an unsupported command or database aborts the
+    /// transaction. A script written for Redis does not expect those errors, and would otherwise be left half applied.
     fn run(&mut self, words: &Table, must_be_known: bool) -> mlua::Result<Reply> {
         let request = self.request(words)?;
         let error = |why: &str| Ok(Reply::Error(why.into()));
@@ -281,7 +284,8 @@ impl Commands<'_> {
             return Err(self.budget.give_up(format!("the script uses the key '{key}', which is not among its KEYS")));
         }
         let reply = self.draft.run(command).map_err(|failure| self.budget.give_up(failure.to_string()))?;
-        // Lua copies each value of the reply, also if it is the same one thousands of times.
+        // Check the size before converting: Lua copies each value of the reply, even if the same value occurs thousands
+        // of times.
         if reply.bytes() > self.budget.memory_max {
             return Err(self.budget.lacks_memory());
         }
