@@ -1,7 +1,7 @@
 //! Adapts server-sent event streams to the needs of browsers and proxies.
 //!
-//! A browser's `EventSource` reconnects when a stream ends or breaks, but gives up permanently on any status other than 200.
-//! A transient error is therefore sent to it as a 200 stream that ends immediately.
+//! A browser's `EventSource` reconnects when a stream ends or breaks, but gives up permanently if the status is not 200
+//! OK. A transient error is therefore sent to it as a 200 stream that ends immediately.
 
 use axum::{
     body::to_bytes,
