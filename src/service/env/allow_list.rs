@@ -1,4 +1,5 @@
-//! Limits the addresses that a node calls. `node::join::moves` decides when that is needed, and fills the list.
+//! Restricts the addresses that a node may dial. `node::join::moves` decides when a restriction is needed, and fills
+//! the list.
 
 use std::{
     collections::BTreeSet,
@@ -11,15 +12,16 @@ use crate::{
     wire::{Body, JoinReply, ProphetReply, Response},
 };
 
-/// Addresses in a list. A node has five, so only a faulty peer fills the list.
+/// The maximum number of addresses in the list. A node has five addresses, so only a faulty peer can fill it.
 const ADDRESSES_MAX: usize = 65_536;
 
-/// The addresses (`host:port`) that this node may call: all, unless a list is set. Cheap to clone; all clones are one.
+/// The addresses (`host:port`) that this node may dial. All addresses are allowed until a list is set. Clones are cheap
+/// and share the same list.
 #[derive(Clone, Debug, Default)]
 pub struct AllowList(Arc<Mutex<Option<BTreeSet<String>>>>);
 
 impl AllowList {
-    /// The list; `None` if all addresses are allowed.
+    /// Returns a copy of the list, or `None` if all addresses are allowed.
     pub fn get(&self) -> Option<BTreeSet<String>> {
         self.lock().clone()
     }
@@ -29,17 +31,17 @@ impl AllowList {
         *self.lock() = addresses;
     }
 
-    /// Whether a list is set.
+    /// Returns whether a list is set, so that dialling is restricted.
     pub fn is_set(&self) -> bool {
         self.lock().is_some()
     }
 
-    /// Whether this node may call `address`.
+    /// Returns whether this node may dial `address`.
     pub fn allows(&self, address: &str) -> bool {
         self.lock().as_ref().is_none_or(|list| list.contains(address))
     }
 
-    /// Extends the list, if one is set.
+    /// Adds `addresses` to the list. Does nothing if no list is set.
     pub fn add(&self, addresses: impl IntoIterator<Item = String>) {
         if let Some(list) = self.lock().as_mut() {
             list.extend(addresses.into_iter().take(ADDRESSES_MAX.saturating_sub(list.len())));
@@ -51,8 +53,8 @@ impl AllowList {
     }
 }
 
-/// A network that dials only the addresses of an [`AllowList`]. Other envelopes are lost without a report, so a caller
-/// that waits for an answer asks the list first.
+/// A network that dials only the addresses in an [`AllowList`]. Envelopes to other addresses are dropped silently, so a
+/// caller that expects a response must check the list first.
 #[derive(Clone)]
 pub struct Restricted<N> {
     network: N,
@@ -60,12 +62,12 @@ pub struct Restricted<N> {
 }
 
 impl<N> Restricted<N> {
-    /// Begins with all addresses allowed.
+    /// Wraps `network`. All addresses are allowed initially.
     pub fn new(network: N) -> Self {
         Self { network, allowed: AllowList::default() }
     }
 
-    /// The addresses that it dials.
+    /// Returns the list of addresses that this network may dial.
     pub fn allowed(&self) -> &AllowList {
         &self.allowed
     }
@@ -83,7 +85,8 @@ impl<N: Network> Network for Restricted<N> {
     }
 
     fn reply(&self, via: &Via, mut body: Body) {
-        // The receiver follows a redirection, and Prophet's metadata may still have its leader's old address.
+        // Remove a leader hint that is not on the list. The receiver would follow the redirect, and Prophet's metadata
+        // may still contain the leader's old address.
         if let Body::Response { response, .. } = &mut body
             && let Response::Prophet(ProphetReply::NotLeader(leader)) | Response::Join(JoinReply::NotLeader(leader)) =
                 response

@@ -1,5 +1,5 @@
-//! The addresses that a network cannot reach, with the causes. Each network keeps such a table, and the table logs when
-//! a failure begins, changes its cause and ends. A host that fails for one cause on several channels gets one line.
+//! Tracks the addresses that a network cannot reach, and why. A log line is written when a failure begins, when its
+//! cause changes and when it ends. If a host fails on several channels for the same reason, only one line is logged.
 
 use std::{collections::BTreeMap, io, time::Duration};
 
@@ -9,17 +9,18 @@ use crate::{
     types::{Instant, NodeToken},
 };
 
-/// The cause when nothing answers.
+/// The failure message for a connection attempt that timed out.
 pub const TIMED_OUT: &str = "timed out";
-/// The cause when the name of an address is still being looked up.
+/// The failure message for a connection attempt that timed out while still waiting for DNS.
 pub const SLOW_NAME: &str = "the name does not resolve in time: a name server is slow or dead";
 
-/// A failure is listed for this time after its last try. While messages keep coming, the next try fails sooner.
+/// How long a failure stays listed after the last attempt. While there is traffic for the address, the next failed
+/// attempt comes sooner than this.
 const LISTED_FOR: Duration = Duration::from_secs(5);
-/// A failure is remembered for this time after its last try, so that rare messages do not log it again and again.
+/// How long a failure is remembered after the last attempt, so that infrequent messages do not log it repeatedly.
 const REMEMBERED_FOR: Duration = Duration::from_secs(120);
 
-/// The failures of a network.
+/// The connection failures of a network, by channel and address.
 #[derive(Debug, Default)]
 pub struct Failures(BTreeMap<(Channel, String), Failure>);
 
@@ -28,15 +29,15 @@ struct Failure {
     why: String,
     first: Instant,
     last: Instant,
-    /// The node that answered in the place of another one. A new connection to it does not end the failure.
+    /// The unexpected node that was found at the address. Reconnecting to the same node does not clear the failure.
     wrong_node: Option<NodeToken>,
-    /// Whether that node has a new data folder, and is no store yet.
+    /// Whether `wrong_node` has a new data directory and has not registered as a store yet.
     has_new_folder: bool,
-    /// Whether the log has a line about this address and this cause.
+    /// Whether this failure has been logged with its current cause.
     is_logged: bool,
 }
 
-/// The cause of a failed connect to `address`, in words for administrators.
+/// Describes a failed attempt to connect to `address`, as a message for administrators.
 pub fn cause(address: &str, error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::ConnectionRefused => "connection refused".into(),
@@ -46,17 +47,17 @@ pub fn cause(address: &str, error: &io::Error) -> String {
 }
 
 impl Failures {
-    /// A message waited for a connection, and none could be opened.
+    /// Records that a message was queued for `address`, but no connection could be established.
     pub fn failed(&mut self, now: Instant, channel: Channel, address: &str, why: String) {
         self.note(now, channel, address, why);
     }
 
-    /// A connection to `node` is open.
+    /// Records a successful connection to `node`. This clears the failure, unless `node` is known to be the wrong peer.
     pub fn connected(&mut self, channel: Channel, address: &str, node: NodeToken) {
         self.end_if(channel, address, |failure| failure.wrong_node != Some(node));
     }
 
-    /// Takes the verdict on `node`, which answers at `address`. True if the connection has to be closed.
+    /// Records whether `node` is the expected peer at `address`. Returns true if the connection must be closed.
     pub fn judge(&mut self, now: Instant, channel: Channel, address: &str, node: NodeToken, is: PeerVerdict) -> bool {
         let must_close = is != PeerVerdict::Expected;
         match is {
@@ -70,7 +71,7 @@ impl Failures {
         must_close
     }
 
-    /// The recent failures, ordered by channel and address.
+    /// Returns the recent failures, ordered by channel and address.
     pub fn list(&mut self, now: Instant) -> Vec<LinkFailure> {
         self.forget_old(now);
         let recent = self.0.iter().filter(|(_, failure)| now.since(failure.last) < LISTED_FOR);
@@ -84,6 +85,8 @@ impl Failures {
         listed.collect()
     }
 
+    /// Records a failed attempt. Logs it unless the same cause was already logged for this address, or for the same
+    /// host on another channel.
     fn note(&mut self, now: Instant, channel: Channel, address: &str, why: String) -> &mut Failure {
         self.forget_old(now);
         let key = (channel, address.to_owned());
@@ -96,7 +99,7 @@ impl Failures {
         if !was_logged && !is_covered {
             log::warn!(?channel, address, why, "an address cannot be reached");
         }
-        // The link may have worked during a long pause between two tries.
+        // Restart the duration after a long gap between two attempts, since the link may have worked in between.
         let first = before.filter(|before| now.since(before.last) < LISTED_FOR).map_or(now, |before| before.first);
         let is_logged = was_logged || !is_covered;
         let failure = Failure { why, first, last: now, wrong_node: None, has_new_folder: false, is_logged };
@@ -118,7 +121,8 @@ impl Failures {
     }
 }
 
-/// A cause without its numbers: that of an expired certificate has the present time.
+/// Strips the digits from a failure message so that it can be compared. The message for an expired certificate, for
+/// example, contains the current time.
 fn words(why: &str) -> impl Iterator<Item = char> {
     why.chars().filter(|letter| !letter.is_ascii_digit())
 }

@@ -1,12 +1,13 @@
-//! The interface between a node and the world: network, clock, disk, tasks and random numbers. [`real`] implements
-//! [`Env`] with tokio; the simulator implements it with madsim. No other module knows which one is in use.
+//! The interface between a node and its environment: network, clock, disk, tasks and random numbers. [`real`]
+//! implements [`Env`] with tokio, and the simulator implements it with madsim. No other module knows which one is in
+//! use.
 //!
 //! Invariants:
-//! - an envelope may be lost, late, duplicated or reordered; [`NetworkEvent`] reports what the network knows
+//! - an envelope may be lost, delayed, duplicated or reordered; [`NetworkEvent`] reports the failures that are detected
 //!   (test `a_request_is_delivered_or_dropped_at_most_once`);
 //! - time is monotonic within an incarnation, and reaches replicated state only through a leader's log entries
 //!   (test `generators_differ_and_time_grows`, check A);
-//! - written data are durable after `sync`, names of files after `sync_dir` (check D).
+//! - written data are durable after `sync`, and directory entries after `sync_dir` (check D).
 
 mod allow_list;
 pub mod failures;
@@ -42,86 +43,90 @@ pub use within::within;
 
 use crate::types::{Fact, Instant, Rng};
 
-/// The world of a node.
+/// A node's access to the clock, tasks, disk, network and random numbers. The node is generic over this trait, so that
+/// the same code runs in the server and in the deterministic simulator.
 pub trait Env: Clone + Send + Sync + 'static {
-    /// Envelopes between nodes.
+    /// The transport for messages between nodes.
     type Network: Network;
-    /// Folders and files.
+    /// The file system.
     type Disk: Disk;
-    /// A byte stream, for HTTP and for the link.
+    /// A byte stream, used for both client connections and connections between nodes.
     type Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static;
-    /// Accepts byte streams.
+    /// A listening socket that accepts byte streams.
     type Listener: Listener<Stream = Self::Stream>;
 
-    /// Whether [`Self::observe`] has a use for the facts of each request.
+    /// Whether [`Self::observe`] consumes trace events. If false, the node skips building the per-request events.
     const OBSERVES: bool = true;
 
-    /// Whether the sites of faults at inner calls are compiled. Only the simulator has them.
+    /// Whether `buggify!` fault injection sites are compiled in. Only the simulator enables them.
     #[doc(hidden)]
     const BUGGIFY: bool = false;
 
-    /// Lets the other tasks run that are ready, so that the caller finds all their output at once.
+    /// Yields to the other runnable tasks, so that the caller can then process their output in one batch.
     fn let_others_run(&self) -> impl Future<Output = ()> + Send {
         std::future::ready(())
     }
 
-    /// Resolves when a CPU would have done `work`. A real node has spent that time already.
+    /// Simulates the CPU time that `work` takes. Returns immediately on a real node, which has already spent that time.
     fn compute(&self, _work: Work) -> impl Future<Output = ()> + Send {
         std::future::ready(())
     }
 
-    /// The monotonic clock of this node. It goes on while the process is frozen or the machine sleeps.
+    /// Returns the time on this node's monotonic clock. The clock keeps running while the process is frozen or the
+    /// machine is suspended.
     fn now(&self) -> Instant;
 
-    /// The time since 1970 by the wall clock. Clients give times by it, and TTLs measure stops by it. It may step, and
-    /// no read or election depends on it.
+    /// Returns the wall-clock time since the Unix epoch. It is used for absolute times from clients, and to count
+    /// downtime against TTLs. The wall clock may jump, so no read or election depends on it.
     fn unix_time(&self) -> Duration;
 
     /// Resolves after `duration`.
     fn sleep(&self, duration: Duration) -> impl Future<Output = ()> + Send + 'static;
 
-    /// Runs `task` until it ends or the node dies. `name` is for logs.
+    /// Spawns `task`, which runs until it completes or the node dies. `name` identifies the task in logs.
     fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static);
 
-    /// As [`Self::spawn`], for a task that runs on although all others hang in a system call.
+    /// Spawns a task that must keep running even if all other tasks are blocked in system calls, such as a watchdog.
     fn spawn_apart(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
         self.spawn(name, task);
     }
 
-    /// A new generator of random numbers.
+    /// Returns a new random number generator.
     fn rng(&self) -> Rng;
 
-    /// The disk of this node.
+    /// Returns this node's disk.
     fn disk(&self) -> &Self::Disk;
 
-    /// Accepts byte streams at `address` (`host:port`).
+    /// Listens for connections at `address` (`host:port`).
     fn listen(&self, address: &str) -> impl Future<Output = io::Result<Self::Listener>> + Send;
 
-    /// As [`Self::listen`], for other nodes alone where the world can tell them from clients.
+    /// Listens for connections from other nodes. Clients are rejected if the environment can tell them apart from
+    /// nodes.
     #[allow(clippy::disallowed_methods, reason = "it is the default of a world that knows no protocols")]
     fn listen_to_nodes(&self, address: &str) -> impl Future<Output = io::Result<Self::Listener>> + Send {
         self.listen(address)
     }
 
-    /// As [`Self::listen`], for clients of Redis. A caller that the world refuses gets the reason in their protocol.
+    /// Listens for Redis clients. If the environment rejects a client, it sends the reason as a Redis error.
     #[allow(clippy::disallowed_methods, reason = "it is the default of a world that knows no protocols")]
     fn listen_to_redis(&self, address: &str) -> impl Future<Output = io::Result<Self::Listener>> + Send {
         self.listen(address)
     }
 
-    /// As [`Self::listen`], for clients of etcd, which may speak HTTP/2.
+    /// Listens for etcd clients, which may use HTTP/2.
     #[allow(clippy::disallowed_methods, reason = "it is the default of a world that knows no protocols")]
     fn listen_to_etcd(&self, address: &str) -> impl Future<Output = io::Result<Self::Listener>> + Send {
         self.listen(address)
     }
 
-    /// As [`Self::listen`], without TLS and for every address, whatever the other ports demand.
+    /// Listens without TLS and without filtering by source address, however the other ports are configured.
     #[allow(clippy::disallowed_methods, reason = "it is the default of a world that knows no protocols")]
     fn listen_without_tls(&self, address: &str) -> impl Future<Output = io::Result<Self::Listener>> + Send {
         self.listen(address)
     }
 
-    /// The common name in the verified certificate of the caller, once a byte was read from `stream`.
+    /// Returns the common name in the client's verified certificate. Available only after the first byte has been read
+    /// from `stream`.
     fn certified_name(_stream: &Self::Stream) -> Option<String> {
         None
     }
@@ -131,80 +136,85 @@ pub trait Env: Clone + Send + Sync + 'static {
         false
     }
 
-    /// Whether this caller is another container in a network of the container that this node runs in.
+    /// Returns whether the IP address `caller` belongs to another container on one of the networks of this node's
+    /// container.
     fn is_container(&self, _caller: &str) -> bool {
         false
     }
 
-    /// A sentence about the callers that the ports have lately refused for their addresses.
+    /// Returns a message that describes the connections recently rejected because of their source address, if any.
     fn recent_refusals(&self) -> Option<String> {
         None
     }
 
-    /// Whether the IP address of this caller is in a subnet of this machine, and is not that of a gateway.
+    /// Returns whether the IP address `caller` is in one of this machine's subnets and is not a gateway.
     fn is_neighbour(&self, _caller: &str) -> bool {
         false
     }
 
-    /// Opens a byte stream to `address` (`host:port`). The name is resolved each time, since containers move.
+    /// Connects to `address` (`host:port`). The host name is resolved on every call, since the IP addresses of
+    /// containers change.
     fn connect(&self, address: &str) -> impl Future<Output = io::Result<Self::Stream>> + Send;
 
-    /// Whether a connect to `address` still waits for a name server.
+    /// Returns whether a connection attempt to `address` is still waiting for a DNS response.
     fn awaits_name(&self, _address: &str) -> bool {
         false
     }
 
-    /// Starts the network of a node. Fails if an address of `setup` cannot be bound, and names it.
+    /// Starts the node's network, and returns it with the receiver of its events. If an address in `setup` cannot be
+    /// bound, fails with an error that includes the address.
     fn network(
         &self,
         setup: NetworkSetup,
     ) -> impl Future<Output = io::Result<(Self::Network, mpsc::Receiver<NetworkEvent>)>> + Send;
 
-    /// Bytes of this process in RAM; zero if that is not known.
+    /// Returns the resident memory of this process in bytes, or zero if it is unknown.
     fn memory(&self) -> u64 {
         0
     }
 
-    /// The number of tasks that can run at the same moment.
+    /// Returns the number of tasks that can run in parallel.
     fn workers(&self) -> usize {
         usize::MAX
     }
 
-    /// The CPU time that the calling thread has used; zero if that is not known. Only metrics may depend on it.
+    /// Returns the CPU time used by the calling thread, or zero if it is unknown. Only metrics may depend on the
+    /// result.
     fn thread_cpu_time(&self) -> Duration {
         Duration::ZERO
     }
 
-    /// The CPU time that all threads of this process have used, likewise.
+    /// Returns the CPU time used by the whole process, or zero if it is unknown. Only metrics may depend on the result.
     fn process_cpu_time(&self) -> Duration {
         Duration::ZERO
     }
 
-    /// The earliest end of a certificate in this node's chain, as time since 1970. `None` without TLS.
+    /// Returns the earliest expiry in this node's certificate chain, as time since the Unix epoch. Returns `None`
+    /// without TLS.
     fn certificate_end(&self) -> Option<Duration> {
         None
     }
 
-    /// Takes a fact of a state machine. Only the simulator uses it.
+    /// Receives a trace event from a state machine. Only the simulator uses these events.
     fn observe(&self, _fact: &Fact) {}
 }
 
-/// The size of a turn of a state machine.
+/// The amount of work done in one turn of a state machine, from which the simulator derives CPU time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Work {
-    /// Requests and messages that it has taken.
+    /// The number of requests and messages processed.
     pub inputs: u64,
-    /// Bytes of those inputs, and of the rows that it writes.
+    /// The total size in bytes of the inputs and of the rows written.
     pub bytes: u64,
-    /// Rows that it has read in scans.
+    /// The number of rows read by scans.
     pub rows_scanned: u64,
 }
 
-/// Accepts byte streams.
+/// A listening socket that accepts byte streams.
 pub trait Listener: Send + 'static {
     /// An accepted stream.
     type Stream;
 
-    /// The next stream, and its sender's host for logs.
+    /// Waits for the next connection. Returns the stream, and the remote host for logging.
     fn accept(&mut self) -> impl Future<Output = io::Result<(Self::Stream, String)>> + Send;
 }

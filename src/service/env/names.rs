@@ -1,11 +1,12 @@
-//! Looks up host names. If the first name server is dead, each look-up takes seconds, which is longer than any caller
-//! waits for a connection. So a look-up runs on when its caller has given up, and the next caller gets its answer.
+//! Resolves host names in the background. If the first name server is down, every lookup takes seconds, which is longer
+//! than any caller waits for a connection. A lookup therefore continues after its caller has timed out, and the next
+//! caller uses its result.
 //!
 //! Invariants:
-//! - each call asks the name servers, unless a look-up of that host is under way: there is one at a time
+//! - every call starts a lookup, unless one is already in flight for that host: there is at most one per host
 //!   (asserted);
-//! - an earlier answer is used only while the new one is late (test `the_first_name_server_is_dead`);
-//! - no look-up begins with an answer that is older than a minute (asserted).
+//! - a cached result is used only while the new lookup is slow (test `the_first_name_server_is_dead`);
+//! - a cached result older than a minute is evicted before a lookup starts (asserted).
 
 use std::{
     collections::BTreeMap,
@@ -17,30 +18,30 @@ use std::{
 use super::{Env, Raise, Signal, within};
 use crate::{invariant::invariant, planted, probe::probe, types::Instant};
 
-/// With an earlier answer at hand, a caller waits this long for the new one.
+/// How long a caller waits for a fresh lookup before it falls back to the cached result.
 const PATIENCE: Duration = Duration::from_millis(200);
-/// The age at which an answer is forgotten.
+/// The age at which a cached result is evicted.
 const AGE_MAX: Duration = Duration::from_secs(60);
 
-/// The look-ups of a process, whose answers are `T`. Cheap to clone; all clones are one.
+/// The DNS lookups of a process, with their cached results of type `T`. Clones are cheap and share the same state.
 #[derive(Clone, Debug, Default)]
 pub struct Names<T>(Arc<Mutex<BTreeMap<String, Host<T>>>>);
 
 #[derive(Debug)]
 struct Host<T> {
-    /// The last answer, and its time.
+    /// The result of the last completed lookup, and when it completed.
     answer: Option<(Instant, Result<T, String>)>,
-    /// Raised when the latest look-up is over.
+    /// Raised when the most recently started lookup completes.
     looked_up: Signal,
 }
 
-/// The host of `address` (`host:port`).
+/// Returns the host part of `address` (`host:port`).
 pub(super) fn host(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _)| host)
 }
 
 impl<T: Clone + Send + 'static> Names<T> {
-    /// The answer for `host`. `look_up` asks the name servers.
+    /// Resolves `host` with the DNS query `look_up`. Returns the cached result if there is one and the query is slow.
     pub async fn resolve<E: Env>(
         &self,
         env: &E,
@@ -56,17 +57,18 @@ impl<T: Clone + Send + 'static> Names<T> {
             looked_up.raised().await;
         }
         let answer = self.answer(host).unwrap_or_else(|| Err("the look-up was given up".into()));
-        // Docker and Kubernetes take the name of a stopped node away, so the name is more often right than wrong.
+        // Docker and Kubernetes remove the DNS name of a stopped container, so a stopped node is more likely than a
+        // wrong name.
         let cause = |why| format!("the name does not resolve: {why} (its container may be stopped)");
         answer.map_err(|why| io::Error::new(io::ErrorKind::NotFound, cause(why)))
     }
 
-    /// Whether the host of `address` (`host:port`) is being looked up, and has no answer yet.
+    /// Returns whether a lookup is in flight for the host of `address` (`host:port`), with no cached result available.
     pub fn is_awaited(&self, address: &str) -> bool {
         self.lock().get(host(address)).is_some_and(|known| known.answer.is_none())
     }
 
-    /// Begins a look-up unless one is under way. The signal is raised when it is over.
+    /// Starts a lookup unless one is already in flight. Returns a signal that is raised when the lookup completes.
     fn begin<E: Env>(
         &self,
         env: &E,

@@ -1,4 +1,4 @@
-//! Envelopes between nodes, and what the network reports about them.
+//! The [`Network`] trait, which carries envelopes between nodes, and the events that it reports to the node.
 
 use std::{
     collections::BTreeSet,
@@ -15,20 +15,21 @@ use crate::{
     wire::Body,
 };
 
-/// The use of a connection. Each channel has connections of its own, so that snapshots never delay heartbeats.
+/// The class of traffic on a connection. Each channel has its own connections, so that snapshots never delay
+/// heartbeats.
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, serde::Serialize, serde::Deserialize, strum::VariantArray,
 )]
 pub enum Channel {
     /// Raft messages between stores (`addr-raft`).
     Raft,
-    /// Snapshots and big entries between stores (`addr-raft`).
+    /// Raft snapshots and large entries between stores (`addr-raft`).
     Bulk,
     /// Requests to a store (`addr-client`).
     Client,
-    /// Heartbeats and look-ups (`[prophet] rpc-addr`).
+    /// Heartbeats and lookups sent to Prophet (`[prophet] rpc-addr`).
     Prophet,
-    /// Prophet's own raft traffic, and joins (`peer-urls`).
+    /// Raft messages between Prophet members, and join requests (`peer-urls`).
     Member,
 }
 
@@ -36,91 +37,99 @@ impl Channel {
     /// All channels.
     pub const ALL: &[Channel] = <Self as strum::VariantArray>::VARIANTS;
 
-    /// Whether it carries the writes of clients and the commands of administrators.
+    /// Returns whether this channel carries client writes or admin commands.
     pub(crate) fn has_writes(self) -> bool {
         matches!(self, Channel::Client | Channel::Prophet)
     }
 }
 
-/// The identity of a node, as in the hello of each connection.
+/// The identity of a node, which it sends in the hello frame at the start of each connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub struct Identity {
-    /// Its cluster; [`ClusterId::NONE`] for "not yet".
+    /// The node's cluster, or [`ClusterId::NONE`] if it has not joined one yet.
     pub cluster: ClusterId,
-    /// Its data folder.
+    /// The token that identifies the node's data directory.
     pub node: NodeToken,
-    /// Its store; [`StoreId::NONE`] for "not yet".
+    /// The node's store id, or [`StoreId::NONE`] if it has not registered yet.
     pub store: StoreId,
-    /// Its incarnation.
+    /// The node's incarnation, which increases with each start.
     pub incarnation: Incarnation,
 }
 
-/// The identity of this node, shared with its network. The node learns its cluster and store after the start.
+/// This node's identity, shared between the node and its network. It is mutable because a new node learns its cluster
+/// and store ids only after it has started.
 #[derive(Clone, Debug, Default)]
 pub struct SharedIdentity {
     identity: Arc<Mutex<Identity>>,
-    /// The number of the last durable batch in each file of the data folder.
+    /// The number of the last durable batch, for each engine file in the data directory.
     durable: Vec<Arc<AtomicU64>>,
-    /// While the folder has `end` batches, envelopes announce `start`.
+    /// The trailing batches that envelopes do not announce. While the batch count equals `end`, envelopes announce
+    /// `start`.
     hidden: Arc<Mutex<std::ops::Range<u64>>>,
-    /// Whether this node's hello is one that builds below [`crate::types::ClusterVersion::OLDEST`] refuse.
+    /// Whether this node sends a hello that builds below [`crate::types::ClusterVersion::OLDEST`] reject.
     shuts_out_old_builds: Arc<AtomicBool>,
 }
 
 impl SharedIdentity {
-    /// Begins with `identity`.
+    /// Creates a shared identity that tracks no durable batches.
     pub fn new(identity: Identity) -> Self {
         Self::with_durable(identity, Vec::new())
     }
 
-    /// As [`Self::new`]. `durable` has the number of the last durable batch in each file of the data folder.
+    /// Creates a shared identity. `durable` holds the number of the last durable batch for each engine file in the data
+    /// directory.
     pub fn with_durable(identity: Identity, durable: Vec<Arc<AtomicU64>>) -> Self {
         Self { identity: Arc::new(Mutex::new(identity)), durable, ..Self::default() }
     }
 
-    /// The present identity.
+    /// Returns the current identity.
     pub fn get(&self) -> Identity {
         *self.identity.lock().expect("no holder panics")
     }
 
-    /// The number of durable batches in the data folder.
+    /// Returns the total number of durable batches in the data directory.
     pub(crate) fn batches(&self) -> u64 {
         self.durable.iter().map(|durable| durable.load(Ordering::Acquire)).sum()
     }
 
-    /// The number of batches that envelopes announce: all durable ones, except for hidden ones at the end.
+    /// Returns the batch count to announce in envelopes: all durable batches, except trailing ones that were hidden
+    /// with [`Self::hide_batch_after`].
     pub fn durable(&self) -> u64 {
         let batches = self.batches();
         let hidden = self.hidden.lock().expect("no holder panics");
         if batches == hidden.end { hidden.start } else { batches }
     }
 
-    /// The caller has committed a batch that promises nothing, since the folder had `before` batches. If any other batch
-    /// has come too, or once one comes, all are announced.
+    /// Omits the batch that the caller just committed from the announced count. Peers persist every count that they
+    /// receive, so idle nodes would otherwise keep each other writing.
+    ///
+    /// `before` is the count before that commit, and no peer may depend on the batch being durable. As soon as any
+    /// other batch is committed, all batches are announced.
     pub fn hide_batch_after(&self, before: u64) {
         let mut hidden = self.hidden.lock().expect("no holder panics");
         let start = if before == hidden.end { hidden.start } else { before };
         *hidden = start..before + 1;
     }
 
-    /// Whether a node of the cluster may still run a build that must not hear this one.
+    /// Returns whether a node of the cluster may still run a pre-migration build, which must not receive messages from
+    /// this one.
     pub(crate) fn shuts_out_old_builds(&self) -> bool {
         self.shuts_out_old_builds.load(Ordering::Relaxed)
     }
 
-    /// Sets [`Self::shuts_out_old_builds`].
+    /// Sets whether this node sends a hello that pre-migration builds reject.
     pub fn shut_out_old_builds(&self, shuts_out: bool) {
         self.shuts_out_old_builds.store(shuts_out, Ordering::Relaxed);
     }
 
-    /// Sets the cluster, once.
+    /// Sets the cluster id. Panics if a different one is already set.
     pub fn set_cluster(&self, cluster: ClusterId) {
         let mut identity = self.identity.lock().expect("no holder panics");
         assert!(identity.cluster.is_none() || identity.cluster == cluster, "a node changes its cluster");
         identity.cluster = cluster;
     }
 
-    /// Sets the store, once.
+    /// Sets the store id. Panics if a different one is already set.
     pub fn set_store(&self, store: StoreId) {
         let mut identity = self.identity.lock().expect("no holder panics");
         assert!(identity.store.is_none() || identity.store == store, "a node changes its store");
@@ -128,12 +137,12 @@ impl SharedIdentity {
     }
 }
 
-/// An address to listen at.
+/// An address at which the network listens, and the channels that it serves there.
 #[derive(Clone, Debug)]
 pub struct Listen {
-    /// `host:port`.
+    /// The address to bind, as `host:port`.
     pub address: String,
-    /// The channels that are accepted here.
+    /// The channels accepted at this address.
     pub channels: Vec<Channel>,
 }
 
@@ -143,18 +152,18 @@ impl Listen {
     }
 }
 
-/// Limits of a network, from the configuration.
+/// The queue, frame and connection limits of a network, taken from the configuration.
 #[derive(Clone, Copy, Debug)]
 pub struct NetworkLimits {
-    /// Envelopes that wait for one peer and channel. More are dropped, and reported.
+    /// The maximum number of queued envelopes per peer and channel. Further ones are dropped and reported.
     pub queue_messages_max: usize,
-    /// Bytes that wait for one peer and channel.
+    /// The maximum number of queued bytes per peer and channel.
     pub queue_bytes_max: u64,
-    /// Bytes of the longest frame. A longer one ends the connection.
+    /// The maximum frame size in bytes. Receiving a larger frame closes the connection.
     pub frame_bytes_max: u64,
-    /// Events that wait for the node.
+    /// The maximum number of network events queued for the node.
     pub events_max: usize,
-    /// Accepted connections, over all addresses.
+    /// The maximum number of inbound connections, across all listen addresses.
     pub connections_max: usize,
 }
 
@@ -170,206 +179,213 @@ impl From<&Limits> for NetworkLimits {
     }
 }
 
-/// The options of a network.
+/// The parameters for starting a network.
 #[derive(Clone, Debug)]
 pub struct NetworkSetup {
     /// The identity of this node.
     pub identity: SharedIdentity,
     /// The addresses to listen at.
     pub listen: Vec<Listen>,
-    /// The limits.
+    /// The queue, frame and connection limits.
     pub limits: NetworkLimits,
 }
 
 /// The sender of an envelope.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Sender {
-    /// The identity in its hello.
+    /// The identity from the sender's hello.
     pub identity: Identity,
-    /// The envelope's number.
+    /// The envelope's sequence number, which is unique within the sender's incarnation.
     pub seq: u64,
-    /// The number of durable batches in the sender's data folder.
+    /// The number of durable batches in the sender's data directory.
     pub durable: u64,
 }
 
-/// The way back to the sender of an envelope.
+/// The connection on which an envelope arrived, and on which the reply is sent.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Via {
-    /// A connection that this node dialled.
+    /// An outbound connection, which this node dialled.
     Dialled {
-        /// The channel.
+        /// The connection's channel.
         channel: Channel,
-        /// `host:port`.
+        /// The address that was dialled, as `host:port`.
         address: String,
     },
-    /// A connection that this node accepted, by its number.
+    /// An inbound connection, identified by the number that it was assigned when accepted.
     Accepted(u64),
 }
 
-/// Sends envelopes. Cheap to clone. No call waits: an envelope that does not fit into its queue is dropped, and
-/// [`NetworkEvent::Dropped`] reports it if a caller may be waiting for an answer.
+/// Sends envelopes to other nodes. Cheap to clone.
+///
+/// Sending never blocks. An envelope that does not fit into its queue is dropped, and [`NetworkEvent::Dropped`] reports
+/// it if a caller may be waiting for a response.
 pub trait Network: Clone + Send + Sync + 'static {
-    /// Sends `body` to the node at `address` over this node's connection for `channel`. The network connects and
-    /// reconnects by itself, and resolves the name each time.
+    /// Sends `body` to the node at `address`, over the outbound connection for `channel`. The network connects and
+    /// reconnects automatically, and resolves the host name each time.
     fn send(&self, channel: Channel, address: &str, body: Body);
 
-    /// Takes back the request `call`, which [`Self::send`] got for the same channel and address. True if it was still
-    /// waiting for its connection: it will never be sent, and no [`NetworkEvent::Dropped`] reports it.
+    /// Cancels the request `call`, which was passed to [`Self::send`] with the same channel and address. Returns true
+    /// if it was still queued. In that case it will never be sent, and no [`NetworkEvent::Dropped`] is reported.
     fn withdraw(&self, channel: Channel, address: &str, call: CallId) -> bool;
 
-    /// Sends `body` back to the sender of an envelope. It is lost if that connection is gone.
+    /// Sends `body` back to the sender of an envelope. The message is lost if that connection has closed.
     fn reply(&self, via: &Via, body: Body);
 
-    /// Takes no more requests, and resolves when their senders know which ones it has taken. Raft's messages still
-    /// pass, so that the last writes can commit.
+    /// Stops accepting requests, and resolves once their senders have been told which ones were accepted. Raft messages
+    /// are still delivered, so that the last writes can commit.
     fn leave(&self) -> impl Future<Output = ()> + Send {
         async {}
     }
 
-    /// The addresses that this node wants to reach and cannot, ordered by channel and address.
+    /// Returns the addresses that this node is trying and failing to reach, ordered by channel and address.
     fn failures(&self) -> Vec<LinkFailure> {
         Vec::new()
     }
 
-    /// Reads what the next node of the other cluster `cluster` has to say on [`Channel::Member`], before it is refused.
-    /// [`NetworkEvent::CalledAsMember`] reports a raft message.
+    /// Inspects the next [`Channel::Member`] connection from the foreign cluster `cluster` before rejecting it. If the
+    /// peer sends a raft message, [`NetworkEvent::CalledAsMember`] is reported.
     #[doc(hidden)]
     fn overhear(&self, _cluster: ClusterId) {}
 
-    /// Takes the verdict on `node`, which answers over the dialled connection to `address`. Unless it is the expected
-    /// one the connection is closed, so that the name is resolved again for the next envelope.
+    /// Tells the network whether `node`, which is at the other end of the outbound connection to `address`, is the
+    /// expected peer. If not, the connection is closed, so that the host name is resolved again for the next envelope.
     fn judge_peer(&self, _channel: Channel, _address: &str, _node: NodeToken, _verdict: PeerVerdict) {}
 }
 
-/// Whether a dialled connection leads to the node that is meant. The network cannot know that.
+/// Whether an outbound connection leads to the intended node. The node decides this from its address book, which the
+/// network cannot see.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PeerVerdict {
-    /// It does.
+    /// The connected node is the one that is registered at the address.
     Expected,
-    /// No node is known to have that address.
+    /// No known node is registered at the address.
     Unknown,
-    /// Another node has that address. This is a [`LinkFailure`].
+    /// The address is registered to a different node than the connected one. This counts as a [`LinkFailure`].
     Wrong {
-        /// The cause in words.
+        /// A human-readable description of the mismatch.
         why: String,
-        /// Whether that node has a new data folder, and is no store yet.
+        /// Whether the connected node has a new data directory and has not registered as a store yet.
         has_new_folder: bool,
     },
 }
 
-/// An address that a node has messages for, and no working connection to.
+/// A peer address for which this node has messages but no working connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LinkFailure {
-    /// The channel.
+    /// The channel on which connecting fails.
     pub channel: Channel,
-    /// `host:port`.
+    /// The unreachable address, as `host:port`.
     pub address: String,
-    /// The cause of the last failed try, in words for administrators.
+    /// The cause of the last failed attempt, as a message for administrators.
     pub why: String,
-    /// The time since the first of the tries that failed in a row.
+    /// The time since the first of the consecutive failed attempts.
     pub lasted: Duration,
-    /// Whether a node answers there that has a new data folder, and is no store yet.
+    /// Whether the node at this address has a new data directory and has not registered as a store yet.
     pub has_new_folder: bool,
 }
 
 impl LinkFailure {
-    /// The addresses of those `failures` at which a node with a new data folder answers.
+    /// Returns the addresses in `failures` at which a node with a new data directory is running.
     pub(crate) fn new_folders(failures: &[LinkFailure]) -> Vec<String> {
         failures.iter().filter(|link| link.has_new_folder).map(|link| link.address.clone()).collect()
     }
 }
 
-/// The writes that have left over one connection.
+/// The write requests that were sent on one connection. Recent ones are tracked exactly, older ones by an upper bound.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SentWrites {
-    /// The last ones.
+    /// The call ids of the most recent writes.
     pub last: BTreeSet<CallId>,
-    /// No earlier one has a higher number.
+    /// The highest call id among the older writes, which are not tracked individually.
     pub earlier_max: CallId,
 }
 
 impl SentWrites {
-    /// Whether the write `call` may be one of them.
+    /// Returns whether the write `call` may have been sent on the connection.
     pub fn may_have(&self, call: CallId) -> bool {
         call <= self.earlier_max || self.last.contains(&call)
     }
 }
 
-/// A report of the network to the node.
+/// An incoming message or a change of connectivity, which the network reports to the node.
 #[derive(Debug)]
 pub enum NetworkEvent {
-    /// An envelope arrived, and passed the checks of version, checksum, cluster and incarnation.
+    /// An envelope arrived and passed the version, checksum, cluster and incarnation checks.
     Message {
-        /// The channel.
+        /// The channel on which the envelope arrived.
         channel: Channel,
-        /// The sender.
+        /// The node that sent the envelope.
         sender: Sender,
-        /// The way back.
+        /// The connection on which to reply.
         via: Via,
         /// The message.
         body: Body,
     },
-    /// A dialled connection is open, and the peer is accepted.
+    /// An outbound connection was established, and the peer's hello was accepted.
     PeerUp {
-        /// The channel.
+        /// The connection's channel.
         channel: Channel,
         /// The address that was dialled.
         address: String,
-        /// The peer.
+        /// The identity from the peer's hello.
         peer: Identity,
     },
-    /// A dialled connection broke. Its last envelopes may or may not have arrived, and answers to them will not come.
+    /// An outbound connection was lost. Its last envelopes may or may not have arrived, and no responses to them will
+    /// follow.
     PeerLost {
-        /// The channel.
+        /// The connection's channel.
         channel: Channel,
         /// The address that was dialled.
         address: String,
-        /// The writes among those envelopes. Any other write is still queued, or gets an event of its own.
+        /// The writes that were sent on the connection. Any other write is still queued, or is reported by a separate
+        /// event.
         writes: SentWrites,
     },
-    /// After a dialled connection broke, no new one could be opened: the peer's process has probably ended. A network
-    /// may know nothing of this.
+    /// An outbound connection was lost and reconnecting failed, so the peer's process has probably exited. This event
+    /// is best-effort.
     PeerGone {
-        /// The channel.
+        /// The channel of the lost connection.
         channel: Channel,
         /// The address that was dialled.
         address: String,
     },
-    /// An envelope was never sent: it did not happen. The queue was full, or there was no connection for too long.
+    /// An envelope was never sent, so it had no effect. Either the queue was full, or no connection could be
+    /// established in time.
     Dropped {
-        /// The channel.
+        /// The channel on which the envelope was to be sent.
         channel: Channel,
         /// The receiver's address.
         address: String,
-        /// The message.
+        /// The message that was dropped.
         body: Body,
     },
-    /// These requests were sent to a node that stops, and it has not taken them: they did not happen.
+    /// A peer that is shutting down did not accept these requests, so they had no effect.
     NotTaken {
-        /// Their calls.
+        /// The call ids of the requests.
         calls: Vec<CallId>,
     },
-    /// This node has no cluster yet, and a node of an existing cluster connected. So this node may have to join that
-    /// one instead of founding another.
+    /// A node of an existing cluster connected while this node has no cluster. This node may have to join that cluster
+    /// instead of bootstrapping a new one.
     Contact {
-        /// The other node.
+        /// The identity of the node that connected.
         peer: Identity,
     },
-    /// A node of another cluster has sent a raft message of Prophet, so its members include one at this address.
+    /// A node of another cluster sent a Prophet raft message, which proves that its cluster has a member at this node's
+    /// address.
     #[doc(hidden)]
     CalledAsMember {
-        /// The other node.
+        /// The identity of the foreign node.
         peer: Identity,
     },
-    /// A connection was refused by one of the two sides.
+    /// A connection was rejected, either by this node or by the peer.
     Refused {
-        /// The identity in the other side's hello, if it sent one.
+        /// The identity from the peer's hello, if it sent one.
         peer: Option<Identity>,
-        /// The other side's address, for logs.
+        /// The peer's address, for logging.
         address: String,
-        /// The channels of the accepting socket; empty if this node dialled.
+        /// The channels served by the listening socket. Empty for an outbound connection.
         channels: Vec<Channel>,
-        /// The reason: another cluster, another version, an old copy of a data folder.
+        /// The reason, such as a different cluster, an incompatible version, or a stale copy of a data directory.
         why: String,
     },
 }

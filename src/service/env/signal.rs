@@ -1,7 +1,8 @@
-//! An event that happens once, and for which many tasks may wait.
+//! A one-shot event that many tasks can wait for.
 //!
-//! tokio's `watch` wakes its waiters in a random order, seeded by a counter of the process. So the same seed would run
-//! differently within a sweep. Here tasks wake in the order in which they came.
+//! tokio's `watch` wakes its waiters in a random order, seeded by a process-wide counter, so a simulation would depend
+//! on the seeds that ran before it in the same process. A [`Signal`] wakes tasks in the order in which they started
+//! waiting.
 
 use std::{
     future::poll_fn,
@@ -21,26 +22,26 @@ struct Shared {
     notify: Notify,
 }
 
-/// Raises the signal, at the latest when it is dropped.
+/// The sending side of a [`Signal`]. Dropping it also raises the signal.
 #[derive(Debug, Default)]
 pub struct Raise(Arc<Shared>);
 
-/// Waits for the signal. Cheap to clone.
+/// The receiving side of a one-shot event. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Signal(Arc<Shared>);
 
 impl Raise {
-    /// A signal that is not raised yet.
+    /// Creates a signal that has not been raised.
     pub fn new() -> Raise {
         Raise::default()
     }
 
-    /// A handle to wait with.
+    /// Returns a handle for waiting on the signal.
     pub fn signal(&self) -> Signal {
         Signal(self.0.clone())
     }
 
-    /// Raises the signal.
+    /// Raises the signal and wakes all waiting tasks.
     pub fn raise(&self) {
         self.0.raised.store(true, Ordering::Release);
         self.0.notify.notify_waiters();
@@ -54,17 +55,18 @@ impl Drop for Raise {
 }
 
 impl Signal {
-    /// Whether it is raised.
+    /// Returns whether the signal has been raised.
     pub fn is_raised(&self) -> bool {
         self.0.raised.load(Ordering::Acquire)
     }
 
-    /// Resolves once it is raised.
+    /// Resolves once the signal has been raised.
     pub async fn raised(&self) {
         let mut notified = pin!(self.0.notify.notified());
-        // The task is in line before it looks, so that it misses nothing in between.
+        // Register as a waiter before checking the flag, so that a raise between the two is not missed.
         notified.as_mut().enable();
-        // Each connection waits for the stop of its node, and each poll of `notified` takes a lock that all share.
+        // Poll `notified` again only if the waker has changed. Every connection waits for the node's shutdown signal,
+        // and each poll takes a lock that all of them share.
         let mut known: Option<Waker> = None;
         poll_fn(|context| {
             if self.is_raised() {

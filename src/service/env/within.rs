@@ -1,4 +1,4 @@
-//! A time-out for a future.
+//! Runs a future with a timeout.
 
 use std::{
     pin::Pin,
@@ -8,7 +8,7 @@ use std::{
 
 use super::Env;
 
-/// The result of `task`, or `None` after `duration`. Then the task is dropped.
+/// Runs `task` with a timeout. Returns its output, or drops it and returns `None` once `duration` has elapsed.
 pub fn within<E: Env, T>(
     env: &E,
     duration: Duration,
@@ -18,7 +18,8 @@ pub fn within<E: Env, T>(
 }
 
 pin_project_lite::pin_project! {
-    /// An `async fn` would have space for its task twice, and would set a timer for a task that is ready.
+    /// The future returned by [`within`]. It is written by hand because an `async fn` would reserve space for the task
+    /// twice, and would start a timer even for a task that is immediately ready.
     struct Within<F, B, S> {
         #[pin]
         task: Option<F>,

@@ -1,8 +1,8 @@
-//! Frames: `length: u32 | checksum: u32 | payload`, little-endian. The length is that of the payload. The checksum
-//! covers both, so that neither can change alone. A payload begins with a byte for its kind.
+//! Frame encoding: `length: u32 | checksum: u32 | payload`, little-endian. The length is the size of the payload. The
+//! checksum covers both the length and the payload. The first byte of the payload is the frame type.
 //!
-//! The layout of frames, of refusals and of the first twelve bytes of a hello never changes, so that builds of
-//! different versions can tell each other about it.
+//! The layout of the frame header, of refusals and of the first twelve bytes of a hello never changes, so that
+//! incompatible builds can still report the version mismatch to each other.
 
 use bytes::{Buf, BytesMut};
 
@@ -11,11 +11,12 @@ use crate::wire::{Body, Envelope, Goodbye, decode, encode, encode_into, encoded_
 
 const HEADER_BYTES: usize = 8;
 
-/// Bytes of the longest first frame. A hello is far shorter, and a refusal is cut to fit. A longer one comes from no
-/// node of ours.
+/// The maximum size in bytes of the first frame on a connection. A hello is much smaller and a refusal is truncated to
+/// fit, so a larger frame cannot come from a MatrixKV node.
 pub const FIRST_FRAME_BYTES_MAX: u64 = 1024;
 
-/// Bytes of an envelope's frame beside the body: the kind, the codec's version, and five numbers of at most ten bytes.
+/// The maximum size in bytes of an envelope frame's payload, excluding the body: the frame type, the codec version, and
+/// six varints of up to ten bytes each.
 pub const ENVELOPE_OVERHEAD_BYTES_MAX: u64 = 62;
 
 const REASON_BYTES_MAX: usize = 512;
@@ -25,20 +26,20 @@ const ENVELOPE: u8 = 2;
 const REFUSAL: u8 = 3;
 const GOODBYE: u8 = 4;
 
-/// A frame, decoded.
+/// A decoded frame.
 #[derive(Debug)]
 pub enum Frame {
-    /// The sender introduces itself.
+    /// The handshake in which the sender identifies itself.
     Hello(Hello),
-    /// A message.
+    /// A message with its header.
     Envelope(Envelope),
-    /// The reason why the sender ends the connection.
+    /// The sender is rejecting the connection, for the given reason.
     Refusal(String),
-    /// The sender stops.
+    /// The sender is shutting down.
     Goodbye(Goodbye),
 }
 
-/// Appends a hello.
+/// Appends a hello frame to `out`.
 pub fn put_hello(out: &mut Vec<u8>, hello: &Hello) {
     let mut content = MAGIC.to_vec();
     content.extend(hello.protocol.to_le_bytes());
@@ -46,22 +47,22 @@ pub fn put_hello(out: &mut Vec<u8>, hello: &Hello) {
     put(out, HELLO, &content);
 }
 
-/// Appends an envelope. The sender keeps to the limit of a frame, see [`body_bytes`].
+/// Appends an envelope frame to `out`. The caller must enforce the frame size limit, see [`body_bytes`].
 pub fn put_envelope(out: &mut Vec<u8>, envelope: &Envelope) {
     put_with(out, ENVELOPE, |out| encode_into(envelope, out));
 }
 
-/// Appends a refusal.
+/// Appends a refusal frame to `out`. A long reason is truncated.
 pub fn put_refusal(out: &mut Vec<u8>, why: &str) {
     put(out, REFUSAL, &why.as_bytes()[..why.floor_char_boundary(REASON_BYTES_MAX)]);
 }
 
-/// Appends a goodbye.
+/// Appends a goodbye frame to `out`.
 pub fn put_goodbye(out: &mut Vec<u8>, goodbye: Goodbye) {
     put(out, GOODBYE, &encode(&goodbye));
 }
 
-/// Bytes of a body's encoding, counted without encoding it.
+/// Returns the encoded size of `body` in bytes, without encoding it.
 pub fn body_bytes(body: &Body) -> u64 {
     encoded_bytes(body) as u64
 }
@@ -80,7 +81,8 @@ fn put_with(out: &mut Vec<u8>, kind: u8, append_content: impl FnOnce(&mut Vec<u8
     header.copy_from_slice([length, checksum(length, payload).to_le_bytes()].as_flattened());
 }
 
-/// Takes the other side's first frame. Anything that is no frame of ours is refused as a stranger's.
+/// Removes and decodes the first frame of a connection. An invalid frame is reported as [`Refusal::NotAPeer`], since
+/// the sender probably speaks another protocol.
 pub fn take_first(input: &mut BytesMut) -> Result<Option<Frame>, Refusal> {
     match take(input, FIRST_FRAME_BYTES_MAX) {
         Err(Refusal::TooLong { .. } | Refusal::Damaged | Refusal::Malformed(_)) => Err(Refusal::NotAPeer),
@@ -88,7 +90,7 @@ pub fn take_first(input: &mut BytesMut) -> Result<Option<Frame>, Refusal> {
     }
 }
 
-/// Takes one frame, if all of it is there.
+/// Removes and decodes one frame from `input`. Returns `None` if the frame is still incomplete.
 pub fn take(input: &mut BytesMut, bytes_max: u64) -> Result<Option<Frame>, Refusal> {
     let Some((header, rest)) = input.split_first_chunk::<HEADER_BYTES>() else {
         return Ok(None);
@@ -132,7 +134,7 @@ fn read_hello(content: &[u8]) -> Result<Hello, Refusal> {
     let content = content.strip_prefix(&MAGIC).ok_or(Refusal::NotAPeer)?;
     let (protocol, content) = content.split_first_chunk().ok_or(Refusal::NotAPeer)?;
     let theirs = u32::from_le_bytes(*protocol);
-    // The rest of the frame has the layout of that protocol.
+    // Check the protocol before decoding further, since it determines the layout of the rest of the frame.
     check_protocol(theirs)?;
     let (identity, channel) = decode(content).map_err(malformed)?;
     Ok(Hello { protocol: theirs, identity, channel })

@@ -1,5 +1,6 @@
-//! The start of a connection. Each side sends a [`Hello`], and [`judge`] decides whether the other node is accepted. An
-//! old copy of a data folder is accepted too, so that admission can tell it what it is.
+//! The handshake at the start of a connection. Each side sends a [`Hello`], and [`judge`] decides whether to accept the
+//! peer. A peer that runs on a stale copy of a data directory is accepted here, so that fencing can tell it that it is
+//! stale.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,47 +13,51 @@ use crate::{
 /// The first bytes of every hello.
 pub(super) const MAGIC: [u8; 8] = *b"MATRIXKV";
 
-/// The protocol of a usual hello. Releases up to 0.1.7 send it, and refuse any other.
+/// The protocol number in a normal hello. Releases up to 0.1.7 send this number and reject any other.
 pub const PROTOCOL: u32 = protocol(ClusterVersion::FIRST);
 
-/// The protocol of a node that shuts older builds out. Those can send no envelope before they have accepted a hello.
+/// The protocol number that a migrated node sends to lock out older builds. They reject this hello, and cannot send an
+/// envelope before they have accepted one.
 const PROTOCOL_AFTER_MIGRATION: u32 = protocol(ClusterVersion::OLDEST);
 
-/// The cluster version that the other side must know is in the upper part, and the version of the messages in the lower.
+/// Builds a protocol number. The upper bits hold the cluster version that the peer must support, and the low byte holds
+/// the version of the message encoding.
 const fn protocol(needed: ClusterVersion) -> u32 {
     ((needed.0 as u32) << 8) | wire::VERSION as u32
 }
 
-/// Fails unless this build can talk to a node whose hello has the protocol `theirs`.
+/// Fails unless this build supports the protocol number `theirs` from a peer's hello.
 pub(super) fn check_protocol(theirs: u32) -> Result<(), Refusal> {
     let mut known = (ClusterVersion::FIRST.0..=ClusterVersion::BUILD.0).map(ClusterVersion).map(protocol);
     if known.any(|protocol| protocol == theirs) { Ok(()) } else { Err(Refusal::Protocol { theirs }) }
 }
 
-/// The first frame of each side.
+/// The first frame that each side sends on a connection, to identify itself.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Hello {
-    /// The protocol of the sender, usually [`PROTOCOL`].
+    /// The sender's protocol number, usually [`PROTOCOL`].
     pub protocol: u32,
-    /// The sender.
+    /// The sender's identity.
     pub identity: Identity,
     /// The channel of the connection.
     pub channel: Channel,
 }
 
 impl Hello {
-    /// The hello of this build.
+    /// Creates a hello with the normal protocol number.
     pub fn new(identity: Identity, channel: Channel) -> Self {
         Self { protocol: PROTOCOL, identity, channel }
     }
 
-    /// The present hello of this node.
+    /// Creates a hello from this node's current identity, with the protocol number that locks out older builds if
+    /// needed.
     pub fn of(own: &SharedIdentity, channel: Channel) -> Self {
         let protocol = if own.shuts_out_old_builds() { PROTOCOL_AFTER_MIGRATION } else { PROTOCOL };
         Self { protocol, identity: own.get(), channel }
     }
 
-    /// Whether the same node may send this after `before`: it may learn its cluster and its store, each once.
+    /// Returns whether this hello may follow `before` on the same connection. Only the cluster and store ids may
+    /// change, and only from unset to set.
     pub(super) fn may_follow(&self, before: &Hello) -> bool {
         let (new, old) = (&self.identity, &before.identity);
         self.channel == before.channel
@@ -62,7 +67,7 @@ impl Hello {
     }
 }
 
-/// The reason for a refusal.
+/// The reason why this node rejects a peer or one of its frames.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "the messages say it")]
 pub enum Refusal {
@@ -98,7 +103,7 @@ pub enum Refusal {
     Malformed(String),
 }
 
-/// Decides whether a node may use a socket for `channels`.
+/// Validates the peer's hello, for a connection that may carry one of `channels`.
 pub fn judge(ours: &Identity, theirs: &Hello, channels: &[Channel]) -> Result<(), Refusal> {
     let Hello { protocol, identity, channel } = theirs;
     check_protocol(*protocol)?;
@@ -112,7 +117,8 @@ pub fn judge(ours: &Identity, theirs: &Hello, channels: &[Channel]) -> Result<()
     not_our_copy(ours, identity)
 }
 
-/// A node without a cluster may connect to any, in order to join it.
+/// Fails if the two nodes belong to different clusters. A node without a cluster may connect to any cluster in order to
+/// join it.
 pub(super) fn same_cluster(ours: &Identity, theirs: &Identity) -> Result<(), Refusal> {
     if ours.cluster.is_none() || theirs.cluster.is_none() || ours.cluster == theirs.cluster {
         return Ok(());
@@ -120,7 +126,8 @@ pub(super) fn same_cluster(ours: &Identity, theirs: &Identity) -> Result<(), Ref
     Err(Refusal::Cluster { ours: ours.cluster, theirs: theirs.cluster })
 }
 
-/// A node may connect to itself, in the same incarnation. Of two incarnations of one folder the lower one is a copy.
+/// Fails if the peer has this node's token but a different incarnation, which means that the lower incarnation runs on
+/// a copy of the data directory. A node may connect to itself.
 fn not_our_copy(ours: &Identity, theirs: &Identity) -> Result<(), Refusal> {
     let Identity { node, incarnation, .. } = *theirs;
     match ours.node == node {

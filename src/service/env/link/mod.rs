@@ -1,18 +1,20 @@
-//! The link: one end of a connection between two nodes, as a value. It takes bytes, and gives hellos, envelopes and
-//! verdicts. [`super::stream_network`] moves the bytes, over TCP or over the simulator's streams.
+//! The protocol between two nodes, as a state machine without I/O. A [`Link`] consumes received bytes and produces
+//! hellos, envelopes, or a [`Verdict`] that closes the connection. [`super::stream_network`] does the I/O, over TCP or
+//! over the simulator's streams.
 //!
-//! Each side begins with a [`Hello`], first the dialling one. Envelopes follow. A side that refuses the other sends the
-//! reason in a last frame, so that both can log it. A node sends another hello when it learns its cluster or store.
+//! Each side starts with a [`Hello`], the dialling side first, and envelopes follow. A side that rejects its peer sends
+//! the reason in a final frame, so that both can log it. A node sends another hello when it learns its cluster or store
+//! id.
 //!
 //! Invariants:
-//! - no envelope passes before an accepted hello, and none that contradicts it (test `nothing_comes_before_the_hello`);
-//! - a frame is decoded only when it is complete and its checksum is right (test `a_flipped_bit_never_passes`);
-//! - an announced length is compared with the limit first, and memory grows only with received bytes
+//! - every delivered envelope follows an accepted hello and matches it (test `nothing_comes_before_the_hello`);
+//! - a frame is decoded only when it is complete and its checksum matches (test `a_flipped_bit_never_passes`);
+//! - a frame's declared length is checked against the limit first, and memory grows only with the bytes received
 //!   (test `an_announced_length_allocates_nothing`);
-//! - a verdict ends the link for good (test `a_flipped_bit_never_passes`).
+//! - a verdict closes the link permanently (test `a_flipped_bit_never_passes`).
 //!
-//! The link sends no keep-alive. raft's heartbeats notice a silent peer, and [`super::real`] leaves dead connections to
-//! the kernel.
+//! The link sends no keep-alives. Raft heartbeats detect an unresponsive peer, and [`super::real`] relies on the kernel
+//! to close dead connections.
 
 pub mod frame;
 mod hello;
@@ -28,28 +30,28 @@ use super::{Channel, Identity, Sender};
 use crate::wire::{Body, Goodbye};
 use frame::Frame;
 
-/// Bytes of memory that an idle connection may keep.
+/// The maximum capacity in bytes that an empty receive buffer may retain.
 const IDLE_BYTES_MAX: usize = 1 << 20;
 
-/// An event of a connection.
+/// A valid frame received from the peer.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Event {
-    /// The other side introduced itself, once more perhaps, and is accepted.
+    /// The peer sent a hello, which was accepted. A connection may carry several hellos.
     Hello(Identity, Channel),
     /// An envelope that passed all checks.
     Envelope(Sender, Body),
 }
 
-/// The reason why a connection ends.
+/// The reason why a link was closed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Verdict {
-    /// This side refuses the other, and must say so.
+    /// This side rejects the peer, and must send it the reason.
     #[error("{0}")]
     Refuse(Refusal),
-    /// The other side refused this one, for this reason.
+    /// The peer rejected this side, with the given reason.
     #[error("the other side refused: {0}")]
     Refused(String),
-    /// The other side stops.
+    /// The peer is shutting down.
     #[error("the other side stops")]
     Left(Goodbye),
 }
@@ -60,26 +62,30 @@ impl From<Refusal> for Verdict {
     }
 }
 
-/// One end of a connection.
+/// The receiving state of one end of a connection between nodes. Decodes and validates incoming frames.
 #[derive(Debug)]
 pub struct Link {
-    /// The channels that the other side may use. For a dialling end that is the one that it dialled for.
+    /// The channels that the peer may use. On an outbound connection, only the channel that was dialled.
     channels: Vec<Channel>,
     frame_bytes_max: u64,
     input: BytesMut,
+    /// The peer's last accepted hello.
     peer: Option<Hello>,
     claimed: Option<Identity>,
+    /// The reason why the link was closed, once it has been.
     over: Option<Verdict>,
 }
 
 impl Link {
-    /// An end that dialled for a channel, or that accepted at a socket for several.
+    /// Creates a link that allows `channels`: the dialled channel for an outbound connection, or all channels of the
+    /// listening socket for an inbound one.
     pub fn new(channels: &[Channel], frame_bytes_max: u64) -> Self {
         let input = BytesMut::new();
         Self { channels: channels.to_vec(), frame_bytes_max, input, peer: None, claimed: None, over: None }
     }
 
-    /// Received bytes are appended here. Memory that one large frame needed is returned.
+    /// Returns the buffer to which received bytes are appended. If a large frame has left it oversized and it is empty,
+    /// its memory is released first.
     pub fn input(&mut self) -> &mut BytesMut {
         if self.input.is_empty() && self.input.capacity() > IDLE_BYTES_MAX {
             self.input = BytesMut::new();
@@ -87,12 +93,12 @@ impl Link {
         &mut self.input
     }
 
-    /// The identity in the other side's last hello, accepted or not.
+    /// Returns the identity from the peer's last hello, even if that hello was rejected.
     pub fn claimed(&self) -> Option<Identity> {
         self.claimed
     }
 
-    /// The next event; `None` until more bytes arrive. `ours` is this node's present identity.
+    /// Decodes the next event, or returns `None` if more bytes are needed. `ours` is this node's current identity.
     pub fn next(&mut self, ours: &Identity) -> Result<Option<Event>, Verdict> {
         if let Some(verdict) = &self.over {
             return Err(verdict.clone());

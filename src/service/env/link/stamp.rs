@@ -1,4 +1,4 @@
-//! The sender's fields of an envelope: set by the sender's network, checked by the receiver's.
+//! The header fields of an envelope, which the sending network fills in and the receiving network verifies.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -9,16 +9,16 @@ use crate::{
     wire::{Body, Envelope},
 };
 
-/// Numbers all envelopes of an incarnation. They ascend on each connection; between connections they may arrive in any
-/// order.
+/// Assigns sequence numbers to all envelopes that one incarnation sends. The numbers increase on each connection, but
+/// envelopes on different connections may arrive in any order.
 #[derive(Debug, Default)]
 pub struct Stamp {
     last: AtomicU64,
 }
 
 impl Stamp {
-    /// Makes an envelope for the incarnation `to` of the receiver. Numbers start at 1. `durable` is the sender's last
-    /// durable batch.
+    /// Wraps `body` in an envelope for the receiver's incarnation `to`. Sequence numbers start at 1. `durable` is the
+    /// durable batch count that the sender announces.
     pub fn envelope(&self, ours: &Identity, durable: u64, to: Incarnation, body: Body) -> Envelope {
         assert!(!ours.node.is_none() && !ours.incarnation.is_none(), "a node without a name sends");
         let seq = self.last.fetch_add(1, Ordering::Relaxed) + 1;
@@ -34,8 +34,8 @@ impl Stamp {
     }
 }
 
-/// Checks that an envelope fits the hello `theirs`, and is for this incarnation. The
-/// clusters are compared again, since this node may have learnt its own after the hello.
+/// Checks that `envelope` matches the identity `theirs` from the peer's hello, and is addressed to this incarnation.
+/// The cluster ids are compared again, since this node may have learned its own after the handshake.
 pub fn check(ours: &Identity, theirs: &Identity, envelope: &Envelope) -> Result<Sender, Refusal> {
     let Envelope { from, from_store, from_incarnation, to_incarnation, seq, durable, .. } = *envelope;
     if (from, from_store, from_incarnation, to_incarnation)

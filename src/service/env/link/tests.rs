@@ -1,4 +1,4 @@
-//! A link gives what was sent, or a verdict, however the bytes were damaged.
+//! Tests that a link either returns exactly what was sent or closes, however the bytes are corrupted.
 
 use std::{assert_matches, time::Duration};
 
@@ -31,7 +31,7 @@ fn body(call: u64, value: &[u8]) -> Body {
     Body::Request { call: CallId(call), request }
 }
 
-/// The bytes of [`THEIRS`]: a hello and `values`.
+/// Encodes what the peer [`THEIRS`] would send: a hello, then one write request for each of `values`.
 fn speech(values: &[Vec<u8>]) -> Vec<u8> {
     let stamp = Stamp::default();
     let mut out = Vec::new();
@@ -42,7 +42,7 @@ fn speech(values: &[Vec<u8>]) -> Vec<u8> {
     out
 }
 
-/// The events of an undamaged [`speech`].
+/// Returns the events expected from the uncorrupted bytes of [`speech`].
 fn events(values: &[Vec<u8>]) -> Vec<Event> {
     let sent = values
         .iter()
@@ -55,7 +55,7 @@ fn link() -> Link {
     Link::new(&[Channel::Client], BYTES_MAX)
 }
 
-/// The events of these chunks, and the verdict at the end.
+/// Feeds `chunks` to `link`. Returns the decoded events, and the verdict if the link closed.
 fn hear<'a>(link: &mut Link, chunks: impl IntoIterator<Item = &'a [u8]>) -> (Vec<Event>, Option<Verdict>) {
     let mut heard = Vec::new();
     for chunk in chunks {
@@ -108,7 +108,8 @@ proptest! {
         let mut link = link();
         let (heard, verdict) = hear(&mut link, [bytes.as_slice()]);
         prop_assert!(heard.len() < complete.len() && complete.starts_with(&heard));
-        // Only a length that grew leaves the link without a verdict: it waits for bytes whose checksum will not hold.
+        // The link stays open only if the flip increased a length. It then waits for more bytes, and the checksum will
+        // fail.
         prop_assert!(verdict.is_some() || !link.input.is_empty());
     }
 

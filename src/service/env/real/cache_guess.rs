@@ -1,21 +1,21 @@
-//! Guesses whether a read would wait for the disk, on a file system that cannot tell. overlayfs, which a container's
-//! own folders have, lacks `RWF_NOWAIT`. The guess follows the times of the last reads of the file.
+//! Guesses from recent read latencies whether a file is in the page cache, on file systems that lack `RWF_NOWAIT`. One
+//! of those is overlayfs, which backs a container's own directories.
 
 use std::{
     sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
-/// A read from memory takes less than this, and a nanosecond for each byte.
+/// A read counts as cached if it takes at most this long, plus one nanosecond per byte.
 const CACHED_MAX: Duration = Duration::from_micros(60);
-/// After a slow read the file counts as cold until so many reads in a row were quick.
+/// The number of consecutive fast reads after which a file counts as cached again.
 const QUICK_READS: u32 = 64;
 
-/// The guess for one file.
+/// Estimates from read latencies whether one file is in the page cache.
 #[derive(Debug, Default)]
 pub(super) struct CacheGuess {
     is_needed: AtomicBool,
-    /// Quick reads that are missing for a warm file.
+    /// The number of fast reads still needed before the file counts as cached.
     cold_for: AtomicU32,
 }
 
@@ -24,7 +24,7 @@ impl CacheGuess {
         self.is_needed.load(Relaxed)
     }
 
-    /// The file system cannot tell.
+    /// Enables the estimate, once the file system turns out not to support non-blocking reads.
     pub fn set_needed(&self) {
         self.is_needed.store(true, Relaxed);
     }
@@ -33,7 +33,7 @@ impl CacheGuess {
         self.cold_for.load(Relaxed) > 0
     }
 
-    /// Runs a `read` of so many bytes.
+    /// Runs `read`, which reads `bytes` bytes, and records its latency if the estimate is enabled.
     #[allow(clippy::disallowed_methods, reason = "it measures a system call of the real disk")]
     pub fn timed<T>(&self, bytes: usize, read: impl FnOnce() -> T) -> T {
         if !self.is_needed() {

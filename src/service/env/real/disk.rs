@@ -1,4 +1,4 @@
-//! The real disk, by std's files. Errors name the path.
+//! Implements [`Disk`] with `std::fs`. Error messages include the path.
 
 use std::{
     fs::{self, OpenOptions, TryLockError},
@@ -21,21 +21,22 @@ use crate::{
     log,
 };
 
-/// Bytes of one system call. Linux caches a file in units as large as its first write, up to 2 MB, and each later sync
-/// walks through all blocks of every unit that changed.
+/// The maximum size in bytes of one write system call. Linux caches a file in units as large as the first write to
+/// them, up to 2 MB, and every later sync walks all blocks of each dirty unit.
 const WRITE_BYTES_MAX: usize = 64 << 10;
 
-/// The bits of a mode that give rights to other users than the owner.
+/// The permission bits for group and others.
 const RIGHTS_OF_OTHERS: u32 = 0o077;
 
-/// Threads for short reads. The allocator keeps megabytes for each thread, and under many reads tokio's own pool grows
-/// to hundreds. A limit on that pool would let reads, scripts and lookups of names hold up a sync.
+/// The size of the dedicated thread pool for short reads. Under many reads, tokio's blocking pool would grow to
+/// hundreds of threads, and the allocator retains megabytes for each. Capping that pool instead would let reads,
+/// scripts and DNS lookups delay a sync.
 const READERS_MAX: usize = 16;
 static READERS: LazyLock<Runtime> = LazyLock::new(|| {
     Builder::new_current_thread().max_blocking_threads(READERS_MAX).build().expect("it needs nothing of the system")
 });
 
-/// The disks of this machine. Files that are opened for writing become private to their owner.
+/// The local file system. Files that are opened for writing are made accessible to their owner only.
 #[derive(Clone, Debug)]
 pub struct RealDisk {
     runtime: Handle,
@@ -46,18 +47,19 @@ impl RealDisk {
         Self { runtime }
     }
 
-    /// A file of an older build, or of a copy, may still be open to others.
+    /// Opens a file for reading and writing, and restricts it to its owner. A file that an older build created, or that
+    /// was copied, may still be accessible to others.
     fn open_private(&self, options: &mut OpenOptions, path: &Path) -> io::Result<RealFile> {
         let file = open(options.read(true).write(true).mode(0o600), path)?;
         self.make_private(path);
         Ok(file)
     }
 
-    /// Makes a durable `copy` of the file at `path`, which btrfs will overwrite in place.
+    /// Copies the file at `path` to `copy` and syncs it. The copy has btrfs's copy-on-write disabled.
     fn copy_without_copy_on_write(&self, path: &Path, copy: &Path) -> io::Result<()> {
         let file = self.create(copy)?;
         os::set_no_copy_on_write(&file.file)?;
-        // `fs::copy` would share the blocks of both files.
+        // Copy the bytes explicitly, since `fs::copy` would make both files share their blocks.
         file.write_at(0, &self.read(path)?)?;
         file.sync()
     }
@@ -71,7 +73,7 @@ pub struct RealFile {
     cache: CacheGuess,
 }
 
-/// The operating system frees the lock when the file is closed, or when the process dies.
+/// An exclusive file lock. The operating system releases it when the file is closed or the process dies.
 struct RealLock {
     _file: fs::File,
 }
@@ -84,12 +86,12 @@ impl Disk for RealDisk {
     fn create_dir(&self, folder: &Path) -> io::Result<()> {
         let new = folder.ancestors().take_while(|folder| !folder.exists()).count();
         fs::create_dir_all(folder).map_err(|error| named("create", folder, error))?;
-        // The folder above holds the name of a new folder. If that is not synced, a power cut can lose all the data in
-        // it.
+        // Sync the parent of each new directory. Otherwise a power failure could lose the directory entry, and with it
+        // all data in the directory.
         let above = folder.ancestors().skip(1).take(new);
         above.map(|above| if above.as_os_str().is_empty() { Path::new(".") } else { above }).try_for_each(|above| {
             match self.sync_dir(above) {
-                // A user who may not read that folder cannot sync it.
+                // Syncing a directory requires read permission, which the user may lack for a parent.
                 Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
                 synced => synced,
             }
@@ -101,7 +103,7 @@ impl Disk for RealDisk {
             0 => Ok(()),
             _ => fs::set_permissions(path, fs::Permissions::from_mode(found.mode() & !RIGHTS_OF_OTHERS)),
         });
-        // A volume may belong to another user, or have no modes. It is usable all the same.
+        // Only warn: a volume may belong to another user or not support permissions, and is still usable.
         if let Err(error) = made {
             log::warn!("other users may be able to read {}: cannot change its mode: {error}", path.display());
         }
@@ -130,10 +132,10 @@ impl Disk for RealDisk {
         self.open_private(OpenOptions::new().create(true).truncate(true), path)
     }
 
-    /// btrfs takes the attribute only for an empty file, and neither a file of an older build nor one of a copied
-    /// folder has it. So the file is replaced.
+    /// Replaces the file with a copy that has copy-on-write disabled, since btrfs accepts the attribute only on an
+    /// empty file. Files created by older builds and files in copied directories lack the attribute.
     fn disable_copy_on_write(&self, path: &Path) -> io::Result<()> {
-        // The caller meets any error again when it opens the file.
+        // Ignore errors here. The caller will hit them again when it opens the file.
         if !fs::File::open(path).is_ok_and(|file| os::lacks_no_copy_on_write(&file) == Ok(true)) {
             return Ok(());
         }
@@ -145,12 +147,12 @@ impl Disk for RealDisk {
                  tries again: {error}",
                 path.display()
             );
-            // The next try would replace it.
+            // Failing to remove the partial copy is harmless, since the next attempt overwrites it.
             let _ = self.remove(&copy);
             return Ok(());
         }
         self.rename(&copy, &path)?;
-        // Otherwise a power cut could bring the old file back, without the later writes.
+        // Persist the rename. Otherwise a power failure could bring back the old file, which lacks later writes.
         self.sync_dir(path.parent().expect("a file is in a folder"))
     }
 
@@ -176,15 +178,16 @@ impl Disk for RealDisk {
 
     fn space(&self, folder: &Path) -> io::Result<Space> {
         let found = rustix::fs::statvfs(folder).map_err(|error| named("measure", folder, error.into()))?;
-        // As in `df`, free blocks that are reserved for others do not count. Otherwise a disk that is half empty could
-        // look too full to take a replica.
+        // Like `df`, exclude reserved free blocks from the capacity. Otherwise a half-empty disk could look too full to
+        // accept a replica.
         let usable = found.f_blocks.saturating_sub(found.f_bfree.saturating_sub(found.f_bavail));
         Ok(Space { capacity: usable * found.f_frsize, available: found.f_bavail * found.f_frsize })
     }
 
     fn fingerprint(&self, folder: &Path) -> Option<u64> {
         let metadata = fs::metadata(folder).ok()?;
-        // A clone of the whole volume has the same inodes, and on another machine perhaps the same device number.
+        // Include the boot id: a clone of the whole volume has the same inodes, and on another machine it may have the
+        // same device number too.
         let place = format!("{} {} {}", os::boot_id()?, metadata.dev(), metadata.ino());
         Some(xxhash_rust::xxh3::xxh3_64(place.as_bytes()))
     }
@@ -201,7 +204,7 @@ impl Disk for RealDisk {
     }
 
     async fn run_briefly<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
-        // Messages that are queued leave first.
+        // Yield before blocking this thread, so that queued messages are sent first.
         tokio::task::yield_now().await;
         work()
     }
@@ -221,7 +224,7 @@ impl Disk for RealDisk {
     }
 }
 
-/// tokio compiles its scheduling again for each type of closure.
+/// Boxes `work` to save compile time, since tokio's scheduling code is instantiated for each closure type.
 fn boxed<T>(work: impl FnOnce() -> T + Send + 'static) -> Box<dyn FnOnce() -> T + Send> {
     Box::new(work)
 }
@@ -230,7 +233,7 @@ async fn result_of<T>(work: JoinHandle<T>) -> T {
     match work.await {
         Ok(value) => value,
         Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-        // The runtime is shutting down, and the caller with it.
+        // The work was cancelled because the runtime is shutting down, which will drop the caller too.
         Err(_) => std::future::pending().await,
     }
 }
@@ -247,9 +250,9 @@ impl File for RealFile {
     fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         self.cache.timed(out.len(), || self.file.read_exact_at(out, offset)).map_err(|error| {
             let fault = match Errno::from_io_error(&error) {
-                // A disk reports a bad sector so, and a file system with checksums a wrong one.
+                // These errors indicate a bad sector, or a checksum mismatch in a checksumming file system.
                 Some(Errno::IO | Errno::BADMSG) => ReadFault::Unreadable,
-                // Only bytes that were written are read, so the file has been truncated.
+                // Callers read only bytes that were written, so an early EOF means that the file was truncated.
                 None if error.kind() == io::ErrorKind::UnexpectedEof => ReadFault::WrongBytes,
                 _ => return named("read", &self.path, error),
             };
@@ -261,11 +264,11 @@ impl File for RealFile {
         if !self.cache.is_needed() {
             match os::read_cached(&self.file, offset, out) {
                 Ok(read) => return Ok(read == out.len()),
-                // The file system lacks the flag, or a sandbox forbids the call.
+                // The file system does not support `RWF_NOWAIT`, or a sandbox forbids the system call.
                 Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL | Errno::PERM | Errno::ACCESS) => {
                     self.cache.set_needed()
                 }
-                // The read that waits meets any other error again.
+                // Treat any other error as a cache miss. The blocking read will hit it again.
                 Err(_) => return Ok(false),
             }
         }
@@ -273,22 +276,24 @@ impl File for RealFile {
     }
 
     fn read_ahead(&self, offset: u64, bytes: u64) {
-        // The read itself meets any error.
+        // Ignore errors, since the actual read will report them.
         let _ = os::advise_reading(&self.file, offset, bytes);
     }
 
-    /// Linux caches what it reads ahead in large units, with the cost that [`WRITE_BYTES_MAX`] avoids.
+    /// Disables the kernel's read-ahead. Linux caches read-ahead data in large units, which slows down syncs as
+    /// described at [`WRITE_BYTES_MAX`].
     fn expect_scattered_use(&self) {
-        // It is only advice.
+        // Ignore errors, since this is only a hint.
         let _ = os::advise_random_reads(&self.file);
     }
 
     fn discard(&self, offset: u64, bytes: u64) -> io::Result<()> {
         static WARNED: Once = Once::new();
         match os::punch_hole(&self.file, offset, bytes) {
-            // A hole needs space for its record, and not all file systems have holes.
+            // These errors are expected: punching a hole needs space for metadata, and not all file systems support it.
             Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::NOSPC | Errno::INTR) => {}
-            // A sandbox may answer with any error. Nothing needs these bytes, and a failing disk also fails the next sync.
+            // A sandbox may return any error, so only warn. The bytes are no longer needed, and a failing disk will
+            // also fail the next sync.
             Err(error) => WARNED.call_once(|| {
                 log::warn!(
                     "cannot punch a hole into {}, so the space of deleted values is reused but not returned; a sandbox \
@@ -312,7 +317,7 @@ impl File for RealFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        // Syncs the data and the length, but not the time of the change.
+        // `sync_data` persists the contents and the length, but not the modification time.
         self.file.sync_data().map_err(|error| named("sync", &self.path, error))
     }
 }
@@ -327,6 +332,7 @@ fn name(entry: &fs::DirEntry) -> io::Result<String> {
     name.map_err(|name| io::Error::new(io::ErrorKind::InvalidFilename, format!("{name:?} is not a name of ours")))
 }
 
+/// Adds the failed operation and its path to the message of `error`.
 pub(super) fn named(verb: &str, path: &Path, error: io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("cannot {verb} {}: {error}", path.display()))
 }
@@ -336,7 +342,7 @@ mod tests {
     use super::*;
     use crate::env::{Env, real::RealEnv};
 
-    /// A folder that is removed at the end.
+    /// A temporary directory that is removed on drop.
     struct Folder(PathBuf);
 
     impl Folder {
@@ -386,7 +392,7 @@ mod tests {
         let folder = Folder::new("hole");
         let path = folder.0.join("values");
         fs::write(&path, [7; 8192]).unwrap();
-        // The system punches no hole through a descriptor that only reads.
+        // Punching a hole fails on a read-only file descriptor.
         open(OpenOptions::new().read(true), &path).unwrap().discard(0, 4096).unwrap();
         assert_eq!(fs::read(&path).unwrap(), [7; 8192]);
     }

@@ -1,7 +1,7 @@
-//! The ports of a node without TLS admit callers by their addresses.
+//! Filters inbound connections by source address, on nodes that run without TLS.
 //!
-//! The listener itself refuses a caller, so none of its bytes reach a parser, and it counts against no limit of
-//! connections. The caller gets the reason in the protocol of the port.
+//! The listener itself rejects the connection, so none of its bytes reach a parser, and it does not count against any
+//! connection limit. The client receives the reason in the port's protocol.
 
 use std::{fmt, io::Write, net::IpAddr, time::Duration};
 
@@ -14,14 +14,14 @@ use tokio::{
 
 use crate::{api::ErrorCode, env::link::put_refusal, log};
 
-/// The time for a refused caller to send its first bytes, and again to read the reason and close the connection.
+/// How long to wait for a rejected client's first bytes, and then again for it to read the reason and disconnect.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// Bytes of a refused caller that are read and dropped.
+/// The maximum number of bytes that are read and discarded from a rejected client.
 const DROPPED_BYTES_MAX: u64 = 4 << 20;
-/// Refused callers that this process waits for at once. Each holds a file descriptor.
+/// Limits how many rejected connections this process keeps open at a time, since each holds a file descriptor.
 static WAITING: Semaphore = Semaphore::const_new(16);
 
-/// The protocol of a port.
+/// The protocol that a port serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Protocol {
     Http,
@@ -30,34 +30,36 @@ pub(super) enum Protocol {
     Link,
 }
 
-/// Decides which addresses may connect. All addresses are in canonical form.
+/// Decides which IP addresses may connect. All addresses passed to it are in canonical form.
 pub trait CallerFilter: fmt::Debug + Send + Sync {
-    /// Refuses a `caller` that may not connect to this node's address `local`. The error is the reason for the caller.
+    /// Checks whether `caller` may connect to this node's address `local`. The error is the message sent to the caller.
     fn check(&self, caller: IpAddr, local: IpAddr, is_peer_port: bool) -> Result<(), String>;
 
-    /// Whether `caller` is in a network of the container that this node runs in, and is not the host of that network.
+    /// Returns whether `caller` is on one of the networks of this node's container, and is not that network's host.
     fn is_container(&self, caller: IpAddr) -> bool;
 
-    /// A sentence about the callers that were refused lately, for `ctl status`.
+    /// Returns a message for `ctl status` that describes the recently rejected connections, if any.
     fn recent_refusals(&self) -> Option<String>;
 }
 
-/// Sends the reason to the caller, and closes the connection. Returns at once.
+/// Sends `reason` to the client and closes the connection, without blocking the caller.
 pub(super) fn refuse(mut stream: TcpStream, reason: &str, protocol: Protocol) {
     log::warn!("a connection is refused: {reason}");
     let refusal = protocol.refusal(reason);
     let Ok(permit) = WAITING.try_acquire() else {
-        // The socket does not block, and its empty buffer takes the whole refusal.
+        // Too many rejections are pending, so write without waiting. The socket is non-blocking, and the whole refusal
+        // fits into its empty send buffer.
         let _ = stream.into_std().and_then(|mut stream| stream.write_all(&refusal));
         return;
     };
     tokio::spawn(async move {
-        // Clients of HTTP drop an answer that comes before their request.
+        // Wait for the request first, since HTTP clients discard a response that arrives before they have sent it.
         let _ = timeout(PATIENCE, stream.read(&mut [0])).await;
         let farewell = async {
             stream.write_all(&refusal).await?;
             stream.shutdown().await?;
-            // Closing a socket with unread bytes resets it, and the reset could overtake the reason.
+            // Drain the socket. Closing it with unread data sends a TCP reset, which could make the client lose the
+            // refusal.
             copy(&mut stream.take(DROPPED_BYTES_MAX), &mut sink()).await
         };
         let _ = timeout(PATIENCE, farewell).await;
@@ -73,7 +75,7 @@ impl Protocol {
                 let headers = "content-type: application/json\r\ncache-control: no-store\r\nconnection: close";
                 format!("HTTP/1.1 403 Forbidden\r\n{headers}\r\ncontent-length: {}\r\n\r\n{body}", body.len()).into()
             }
-            // The protected mode of Redis has this code too.
+            // Redis uses the same error code in its protected mode.
             Protocol::Redis => format!("-DENIED {reason}\r\n").into(),
             Protocol::Link => {
                 let mut frame = Vec::new();

@@ -1,13 +1,14 @@
-//! Connections that can be cut by command, for chaos runs on real processes. A process without a fault hook has no
-//! [`Links`], and uses plain TCP.
+//! Network fault injection for chaos tests on real processes: a command can cut or reset connections. A process without
+//! a fault hook has no [`Links`], and uses plain TCP.
 //!
-//! A process can cut only the connections that it dialled, because only those have an address that names the other
-//! side. So both sides of a cut get the command. A cut connection stands still: bytes in flight arrive after it, as TCP
-//! repeats them. After [`UNACKNOWLEDGED_MAX`] it breaks, as the kernel would break one without acknowledgements. That
-//! holds for both directions even if one is cut, since acknowledgements travel the other way.
+//! A process can cut only its outbound connections, because only those have an address that identifies the peer. Both
+//! sides of a partition therefore receive the command. A cut connection stalls rather than loses data: bytes in flight
+//! arrive once the link heals, as they would through TCP retransmission. After [`UNACKNOWLEDGED_MAX`] the connection
+//! breaks, just as the kernel would break it for lack of acknowledgements. It breaks in both directions even if only
+//! one is cut, since acknowledgements travel in the opposite direction.
 //!
 //! Invariants:
-//! - the last command counts alone, and one with a lower number than another before it changes nothing
+//! - each command replaces the previous one, and a command with a stale sequence number has no effect
 //!   (test `an_old_command_and_one_of_too_many_links_change_nothing`);
 //! - a broken stream stays broken (test `a_reset_breaks_what_stands_and_nothing_that_comes_after_it`).
 
@@ -24,45 +25,45 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-/// The time for which sent bytes may stay unacknowledged, or unread by the peer.
+/// How long sent bytes may stay unacknowledged, or unread by the peer, before the connection is closed.
 pub(super) const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(6);
 
-/// Links of a process.
+/// The maximum number of peer addresses for which a process tracks injected faults.
 pub const LINKS_MAX: usize = 1000;
 
-/// A new connection waits this long for a cut link to be mended.
+/// How long a connection attempt waits for a cut link to heal.
 const CONNECT_MAX: Duration = Duration::from_secs(3);
 
-/// The interval at which it looks.
+/// How often a connection attempt checks whether its cut link has healed.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
-/// The directions in which a link is cut.
+/// The directions in which traffic on a link is blocked.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Cut {
-    /// Data from this process are lost.
+    /// Whether data sent by this process are blocked.
     #[serde(default)]
     pub out: bool,
-    /// Data to this process are lost.
+    /// Whether data sent to this process are blocked.
     #[serde(default, rename = "in")]
     pub inward: bool,
 }
 
-/// A command to a process.
+/// A fault injection command, which specifies the links that a process must cut or reset.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Command {
-    /// Higher than that of every command before. Commands may overtake each other.
+    /// The sequence number, which must exceed that of every earlier command. Commands may arrive out of order.
     pub number: u64,
-    /// The links that are cut, by the address (`host:port`) that this process dials. All others are mended.
+    /// The links to cut, keyed by the address (`host:port`) that this process dials. All other links are healed.
     #[serde(default)]
     pub cuts: BTreeMap<String, Cut>,
-    /// Links whose connections break now.
+    /// The addresses whose open connections are reset immediately.
     #[serde(default)]
     pub reset: Vec<String>,
 }
 
-/// The links of a process. Cheap to clone; all clones share one state.
+/// The injected faults on the outbound connections of a process. Clones are cheap and share the same state.
 #[derive(Clone, Debug, Default)]
 pub struct Links(Arc<Mutex<All>>);
 
@@ -83,7 +84,7 @@ impl Links {
         self.0.lock().expect("no holder panics")
     }
 
-    /// Applies `command`. Refuses it if its number is too low, or if it names too many links.
+    /// Applies `command`. Fails if its sequence number is stale, or if it would exceed [`LINKS_MAX`].
     pub fn apply(&self, command: &Command) -> Result<(), String> {
         let mut all = self.all();
         if command.number <= all.number {
@@ -105,13 +106,13 @@ impl Links {
         Ok(())
     }
 
-    /// Breaks connections that have been cut for as long as a kernel waits for an acknowledgement.
+    /// Breaks the connections of links that have been cut for longer than the kernel would wait for an acknowledgement.
     pub fn give_up(&self) {
         let links: Vec<_> = self.all().links.values().cloned().collect();
         links.iter().for_each(|link| link.give_up());
     }
 
-    /// The link to `address`, when a connection can be made over it. Fails if it stays cut for too long.
+    /// Waits until the link to `address` is not cut, and returns a handle for a new connection on it. Fails on timeout.
     pub(super) async fn open(&self, address: &str) -> io::Result<Attached> {
         let link = self.all().link(address);
         let began = Instant::now();
@@ -125,17 +126,18 @@ impl Links {
     }
 }
 
-/// All connections of this process to one address.
+/// The fault state shared by all connections from this process to one address.
 #[derive(Debug, Default)]
 struct Link(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
     cut: Cut,
+    /// When the link was cut, or `None` while it is intact.
     since: Option<Instant>,
-    /// The number of times that all connections broke.
+    /// How many times the link has been reset. A stream is broken once this differs from the value at its creation.
     breaks: u64,
-    /// Streams that wait for the link to change.
+    /// The wakers of streams that wait for the link's state to change, by stream number and direction.
     waiting: BTreeMap<(u64, Way), Waker>,
 }
 
@@ -182,7 +184,7 @@ pub(super) enum Way {
     In,
 }
 
-/// The part of a stream in its link.
+/// A stream's handle to its link, through which it observes cuts and resets.
 #[derive(Debug)]
 pub(super) struct Attached {
     link: Arc<Link>,
@@ -197,8 +199,8 @@ impl Attached {
         Self { link, number: STREAMS.fetch_add(1, Ordering::Relaxed), breaks }
     }
 
-    /// Ready when data may go in this direction. Otherwise the task is woken when the link changes. A task that waits
-    /// for its socket after this was ready is woken as well.
+    /// Returns ready if data may flow in the direction `way`, and an error if the link was reset. The waker is
+    /// registered even when ready, so that a task that then blocks on its socket is also woken when the link changes.
     pub(super) fn pass(&self, context: &Context<'_>, way: Way) -> Poll<io::Result<()>> {
         let mut state = self.link.state();
         if state.breaks != self.breaks {
@@ -235,10 +237,10 @@ mod tests {
 
     const SOON: Duration = Duration::from_secs(5);
 
-    /// Long enough for bytes on loopback to arrive, if they do.
+    /// Long enough for bytes to arrive over loopback, unless they are blocked.
     const A_WHILE: Duration = Duration::from_millis(200);
 
-    /// Both ends of a connection over the link to `address`.
+    /// Opens a loopback connection. Returns the listen address, the dialling end and the accepting end.
     async fn pair(env: &RealEnv) -> (String, RealStream, RealStream) {
         let mut listener = env.listen("127.0.0.1:0").await.unwrap();
         let address = listener.local_address().unwrap();

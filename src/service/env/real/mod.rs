@@ -1,5 +1,5 @@
-//! The real world: tokio's clock, tasks and TCP, and the operating system's files and random numbers. All other modules
-//! get them through an [`Env`].
+//! The production environment: tokio's timers, tasks and TCP, and the operating system's files and randomness. All
+//! other modules access these through an [`Env`].
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this is the real world")]
 
@@ -58,7 +58,7 @@ use simulated::SimulatedNetwork;
 use super::{Env, Names, NetworkEvent, NetworkSetup, Raise, stream_network::StreamNetwork};
 use crate::types::{Instant, Rng};
 
-/// The world of a process.
+/// The production [`Env`], backed by tokio and the operating system.
 #[derive(Clone, Debug)]
 pub struct RealEnv {
     inner: Arc<Inner>,
@@ -73,7 +73,7 @@ struct Inner {
     links: Option<Links>,
     tls: Option<Tls>,
     filter: Option<Arc<dyn CallerFilter>>,
-    /// In a test under a seed, what takes the place of TCP.
+    /// The network that replaces TCP when a user's test runs under the simulator.
     simulated: Option<Arc<dyn SimulatedNetwork>>,
     /// The name of the first task that panicked.
     panicked: OnceLock<&'static str>,
@@ -81,25 +81,27 @@ struct Inner {
 }
 
 impl RealEnv {
-    /// The world of the present runtime.
+    /// Creates an environment on the current tokio runtime.
     ///
     /// # Panics
     ///
-    /// Outside of a tokio runtime.
+    /// Panics if called outside a tokio runtime.
     pub fn new() -> Self {
         Self::connected(None, None)
     }
 
-    /// As [`Self::new`]. Connections go over `links` and have `tls`, if there are any.
+    /// Creates an environment on the current tokio runtime. Connections use `tls` if it is set, and are subject to the
+    /// faults injected through `links`.
     ///
     /// # Panics
     ///
-    /// Outside of a tokio runtime.
+    /// Panics if called outside a tokio runtime.
     pub fn connected(links: Option<Links>, tls: Option<Tls>) -> Self {
         Self::of_node(links, tls, None)
     }
 
-    /// As [`Self::connected`]. With a `filter`, the ports refuse the callers that it does not admit.
+    /// Creates the environment of a server node. This is [`Self::connected`] with an optional `filter`, which decides
+    /// from which addresses the ports accept connections.
     #[doc(hidden)]
     pub fn of_node(links: Option<Links>, tls: Option<Tls>, filter: Option<Arc<dyn CallerFilter>>) -> Self {
         let runtime = Handle::current();
@@ -125,7 +127,8 @@ impl RealEnv {
         RealListener::bind(address, protocol, self.inner.tls.clone(), self.inner.filter.clone()).await
     }
 
-    /// `task`, whose panic is noticed. It is boxed, since tokio compiles its scheduling again for each type of task.
+    /// Wraps `task` so that a panic is reported through [`Self::panicked`]. The task is boxed to save compile time,
+    /// since tokio's scheduling code is instantiated for each task type.
     fn guarded(&self, name: &'static str, task: BoxFuture<'static, ()>) -> impl Future<Output = ()> + use<> {
         let world = Arc::downgrade(&self.inner);
         async move {
@@ -138,7 +141,7 @@ impl RealEnv {
         }
     }
 
-    /// Resolves when a task has panicked, with its name.
+    /// Waits until a spawned task panics, and returns the name of that task.
     pub async fn panicked(&self) -> &'static str {
         self.inner.has_panicked.signal().raised().await;
         self.inner.panicked.get().copied().unwrap_or_default()
@@ -159,7 +162,7 @@ impl Env for RealEnv {
 
     const OBSERVES: bool = false;
 
-    /// tokio runs a task that was just woken before all others.
+    /// Yields explicitly, because tokio runs the most recently woken task ahead of all others.
     fn let_others_run(&self) -> impl Future<Output = ()> + Send {
         tokio::task::yield_now()
     }
@@ -189,8 +192,9 @@ impl Env for RealEnv {
     }
 
     fn rng(&self) -> Rng {
-        // The keys of the standard hasher come from the operating system and differ each time. Ids of clusters and
-        // folders are drawn from this generator, so it must differ between machines that start together.
+        // The standard hasher's keys come from the operating system and differ on each call. Cluster ids and data
+        // directory tokens are drawn from this generator, so it must differ even between machines that start
+        // simultaneously.
         Rng::new(RandomState::new().hash_one("rng"))
     }
 
@@ -276,7 +280,7 @@ impl Env for RealEnv {
     }
 }
 
-/// The monotonic clock that goes on while the machine sleeps, which that of the standard library does not.
+/// Reads a monotonic clock that, unlike the standard library's, keeps running while the machine is suspended.
 fn uptime() -> Duration {
     rustix::time::clock_gettime(os::UPTIME_CLOCK).try_into().unwrap_or_default()
 }

@@ -1,19 +1,21 @@
-//! The other hosts of this machine's subnets, by the kernel's routing tables. In a container these are the other
-//! containers of its networks. A caller of a published port has the address of the gateway, or of another subnet.
+//! Uses the kernel's routing tables to decide whether an address is on a local subnet. In a container, such addresses
+//! belong to the other containers on its networks. A connection through a published port comes from the gateway or from
+//! another subnet instead.
 
 use std::{
     fs::read_to_string,
     net::{IpAddr, Ipv4Addr},
 };
 
-/// A line of a routing table. An address of IPv4 is mapped into IPv6.
+/// An entry of a routing table. IPv4 addresses are stored as IPv4-mapped IPv6 addresses.
 struct Route {
     subnet: u128,
     prefix_bits: u32,
     gateway: Option<u128>,
 }
 
-/// Whether `address` is in a subnet of this machine, and is not a gateway. False where the system has no such tables.
+/// Returns whether `address` is in one of this machine's subnets and is not a gateway. Returns false on systems without
+/// routing tables in `/proc`.
 pub(super) fn is_neighbour(address: IpAddr) -> bool {
     let table = if address.is_ipv4() { "/proc/net/route" } else { "/proc/net/ipv6_route" };
     is_neighbour_in(&read_to_string(table).unwrap_or_default(), address)
@@ -29,7 +31,7 @@ fn is_neighbour_in(table: &str, address: IpAddr) -> bool {
     routes.iter().any(is_direct) && !routes.iter().any(|route| route.gateway == Some(bits))
 }
 
-/// The addresses are hexadecimal numbers in the byte order of the processor.
+/// Parses a line of `/proc/net/route`, in which addresses are hexadecimal numbers in native byte order.
 fn ipv4_route(line: &str) -> Option<Route> {
     let [_, subnet, gateway, _, _, _, _, mask, ..] = line.split_whitespace().collect::<Vec<_>>()[..] else {
         return None;
@@ -40,7 +42,7 @@ fn ipv4_route(line: &str) -> Option<Route> {
     Some(Route { subnet: mapped(subnet?), prefix_bits: 96 + mask?.count_ones(), gateway })
 }
 
-/// `None` for the routes of the loopback device, one of which covers all addresses.
+/// Parses a line of `/proc/net/ipv6_route`. Skips loopback routes, since one of them covers all addresses.
 fn ipv6_route(line: &str) -> Option<Route> {
     let [subnet, prefix, _, _, gateway, .., device] = line.split_whitespace().collect::<Vec<_>>()[..] else {
         return None;

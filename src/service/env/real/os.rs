@@ -1,12 +1,12 @@
-//! The system calls that only Linux has. On another Unix each has a substitute that is correct, and slower or less
-//! exact. `tests/tidy` keeps `target_os` out of all other files.
+//! Linux-specific system calls. On other Unix systems each has a fallback that is correct, but slower or less precise.
+//! `tests/tidy` keeps `target_os` out of all other files.
 
 #[cfg(target_os = "linux")]
 pub use linux::*;
 #[cfg(not(target_os = "linux"))]
 pub use portable::*;
 
-/// The RSS of this process; zero where the system does not tell it.
+/// Returns the resident set size of this process in bytes, or zero if the system does not report it.
 pub fn resident_bytes() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
@@ -14,12 +14,12 @@ pub fn resident_bytes() -> u64 {
     kilobytes.unwrap_or_default() << 10
 }
 
-/// The random name that the kernel has drawn when it booted, where the system tells it.
+/// Returns the random id that the kernel generated at boot, if the system reports one.
 pub fn boot_id() -> Option<String> {
     std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()
 }
 
-/// The clock that counts the time in which the machine sleeps. On macOS the monotonic one does.
+/// A monotonic clock that keeps running while the machine is suspended. On macOS, the ordinary monotonic clock does so.
 pub const UPTIME_CLOCK: rustix::time::ClockId = cfg_select! {
     target_os = "linux" => rustix::time::ClockId::Boottime,
     _ => rustix::time::ClockId::Monotonic,
@@ -48,40 +48,42 @@ mod linux {
 
     const BTRFS_SUPER_MAGIC: u32 = 0x9123_683e;
 
-    /// Reads the bytes that are in the system's cache, and never waits for the disk.
+    /// Reads from the page cache only, without waiting for the disk. Returns the number of bytes read.
     pub fn read_cached(file: &File, offset: u64, out: &mut [u8]) -> Result<usize> {
         preadv2(file, &mut [IoSliceMut::new(out)], offset, ReadWriteFlags::NOWAIT)
     }
 
-    /// Begins to read these bytes into the system's cache.
+    /// Starts prefetching the byte range into the page cache.
     pub fn advise_reading(file: &File, offset: u64, bytes: u64) -> Result<()> {
-        // No length would mean the whole rest of the file.
+        // Skip an empty range: to `fadvise`, a length of zero means the rest of the file.
         NonZeroU64::new(bytes).map_or(Ok(()), |bytes| fadvise(file, offset, Some(bytes), Advice::WillNeed))
     }
 
-    /// Turns the system's read-ahead off for this file.
+    /// Disables the kernel's read-ahead for this file.
     pub fn advise_random_reads(file: &File) -> Result<()> {
         fadvise(file, 0, None, Advice::Random)
     }
 
-    /// Gives the space of these bytes back to the file system.
+    /// Returns the disk space of the byte range to the file system, without changing the file's length.
     pub fn punch_hole(file: &File, offset: u64, bytes: u64) -> Result<()> {
         fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, offset, bytes)
     }
 
-    /// Whether the file is on btrfs, and lacks the attribute of [`set_no_copy_on_write`].
+    /// Returns whether the file is on btrfs and lacks the attribute that [`set_no_copy_on_write`] sets.
     pub fn lacks_no_copy_on_write(file: &File) -> Result<bool> {
         Ok(fstatfs(file)?.f_type as u32 == BTRFS_SUPER_MAGIC && !ioctl_getflags(file)?.contains(IFlags::NOCOW))
     }
 
-    /// As `chattr +C`. It has an effect only on an empty file.
+    /// Disables copy-on-write for the file, like `chattr +C`. This takes effect only on an empty file.
     pub fn set_no_copy_on_write(file: &File) -> Result<()> {
-        // btrfs refuses the attribute while the file has one for compression, which it may have inherited.
+        // Clear the flags first. btrfs rejects `NOCOW` while a compression flag is set, which the file may have
+        // inherited.
         ioctl_setflags(file, IFlags::empty())?;
         ioctl_setflags(file, IFlags::NOCOW)
     }
 
-    /// Lets `command` be killed when the thread that starts it ends, and makes its orphans children of this process.
+    /// Arranges for `command` to be killed when the thread that spawns it exits, and for this process to adopt its
+    /// orphaned descendants.
     #[allow(unsafe_code, reason = "only the child can ask to be killed with its parent")]
     pub fn tie_to_this_process(command: &mut Command) -> std::io::Result<()> {
         set_child_subreaper(Some(getpid()))?;
@@ -91,28 +93,28 @@ mod linux {
         Ok(())
     }
 
-    /// Breaks a connection whose sent bytes stay unacknowledged for this time.
+    /// Sets `TCP_USER_TIMEOUT`, so that the connection is closed if sent data stay unacknowledged for `time`.
     pub fn limit_unacknowledged(socket: BorrowedFd<'_>, time: Duration) -> Result<()> {
         set_tcp_user_timeout(socket, time.as_millis() as u32)
     }
 
-    /// A netlink socket, at which the kernel lists network interfaces and their addresses.
+    /// Opens a netlink socket for listing network interfaces and their addresses.
     pub fn route_socket() -> Result<OwnedFd> {
         socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, None)
     }
 
-    /// This process gets SIGTERM when its parent exits.
+    /// Asks the kernel to send SIGTERM to this process when its parent exits.
     pub fn terminate_with_parent() -> Result<()> {
         rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::TERM))
     }
 
-    /// This process gets no transparent huge pages from now on, even if the system's setting is `always`.
+    /// Disables transparent huge pages for this process, even if the system setting is `always`.
     pub fn refuse_huge_pages() -> Result<()> {
         rustix::thread::disable_transparent_huge_pages(true)
     }
 }
 
-/// Tests compile it on Linux too.
+/// Fallbacks for systems other than Linux. Tests compile them on Linux too.
 #[cfg(any(test, not(target_os = "linux")))]
 mod portable {
     use std::{
@@ -123,57 +125,57 @@ mod portable {
 
     use rustix::io::{Errno, Result};
 
-    /// This has no substitute.
+    /// Always fails, since there is no portable equivalent.
     pub fn tie_to_this_process(_: &mut std::process::Command) -> std::io::Result<()> {
         Err(std::io::Error::other("only on Linux can all processes of a command be ended"))
     }
 
-    /// The caller guesses by the times of its reads instead.
+    /// Always fails. The caller then uses its read latencies to guess whether data are cached.
     pub fn read_cached(_: &File, _offset: u64, _out: &mut [u8]) -> Result<usize> {
         Err(Errno::NOSYS)
     }
 
-    /// Cold pages are then read one after the other.
+    /// Does nothing. Without prefetching, uncached pages are read one at a time.
     pub fn advise_reading(_: &File, _offset: u64, _bytes: u64) -> Result<()> {
         Ok(())
     }
 
-    /// The system reads ahead as it likes.
+    /// Does nothing, which leaves the system's default read-ahead in place.
     pub fn advise_random_reads(_: &File) -> Result<()> {
         Ok(())
     }
 
-    /// As on a file system without holes, where the engine moves values to shorten the file.
+    /// Always fails, like a file system without hole punching. The engine then moves values to shrink the file.
     pub fn punch_hole(_: &File, _offset: u64, _bytes: u64) -> Result<()> {
         Err(Errno::NOSYS)
     }
 
-    /// Only btrfs has the attribute.
+    /// Returns false, since only btrfs has the attribute.
     pub fn lacks_no_copy_on_write(_: &File) -> Result<bool> {
         Ok(false)
     }
 
-    /// No file lacks it.
+    /// Always fails. It is never called, since [`lacks_no_copy_on_write`] returns false.
     pub fn set_no_copy_on_write(_: &File) -> Result<()> {
         Err(Errno::NOSYS)
     }
 
-    /// Keep-alive probes and the deadlines of requests remain.
+    /// Does nothing. Keep-alive probes and request deadlines still detect a dead peer.
     pub fn limit_unacknowledged(_: BorrowedFd<'_>, _: Duration) -> Result<()> {
         Ok(())
     }
 
-    /// Only a container needs the list, and containers run on Linux.
+    /// Always fails. Only containers need to list their interfaces, and containers run on Linux.
     pub fn route_socket() -> Result<OwnedFd> {
         Err(Errno::NOSYS)
     }
 
-    /// A parent that exits normally still stops its nodes.
+    /// Always fails. A parent that exits normally still stops the nodes that it started.
     pub fn terminate_with_parent() -> Result<()> {
         Err(Errno::NOSYS)
     }
 
-    /// The system chooses the size of pages.
+    /// Does nothing, which leaves the page size to the system.
     pub fn refuse_huge_pages() -> Result<()> {
         Ok(())
     }
@@ -186,7 +188,7 @@ mod tests {
         macro_rules! same {
             ($($call:ident),+) => { [$([super::$call, super::portable::$call].len()),+] };
         }
-        // An array compiles only if both functions have one signature.
+        // Each array compiles only if the Linux function and its fallback have the same signature.
         let pairs = same!(
             read_cached,
             advise_reading,

@@ -1,5 +1,5 @@
-//! Files that are read and never changed: what is written to them stays in memory. The folder of a stopped node is
-//! opened like this, because opening a file of redb writes to it.
+//! A disk that never modifies its files: writes go to an in-memory overlay. Tools use it to open the data directory of
+//! a stopped node, because redb writes to a file even when it only opens it.
 
 use std::{
     collections::BTreeMap,
@@ -13,42 +13,43 @@ use std::{
 use super::disk::{RealDisk, RealFile, named, open};
 use crate::env::{Disk, File, Lock, Space};
 
-/// Bytes of a changed part that is kept in memory.
+/// The size in bytes of a page in the in-memory overlay.
 const PAGE: u64 = 4096;
 
-/// The disk of this machine, without any right to change it.
+/// A view of the local disk that keeps all modifications in memory.
 #[derive(Clone, Debug)]
 pub struct ReadOnlyDisk {
     disk: RealDisk,
-    /// Files that were opened, created or removed here.
+    /// The files that were opened or created through this disk. `None` marks a removed file.
     files: Arc<Mutex<BTreeMap<PathBuf, Option<Content>>>>,
 }
 
 type Content = Arc<Mutex<Changed>>;
 
-/// A file and the changes to it.
+/// An underlying file with an in-memory overlay of the pages written to it.
 #[derive(Debug, Default)]
 struct Changed {
     below: Option<RealFile>,
-    /// The bytes of the file below that still count.
+    /// The length of the prefix of the underlying file that is still visible. Truncation reduces it.
     below_len: u64,
     len: u64,
     pages: BTreeMap<u64, Vec<u8>>,
 }
 
-/// Keeps nodes away from a folder that is read. `None` if the folder has no lock file, as a copy may have none.
+/// A shared lock that keeps a node from starting on a data directory while it is being read. Holds `None` if there is
+/// no lock file, which a copied directory may lack.
 struct ReadLock {
     _file: Option<fs::File>,
 }
 
 impl Lock for ReadLock {}
 
-/// A file of a [`ReadOnlyDisk`].
+/// An open file of a [`ReadOnlyDisk`]. Writes are visible to later reads, but never reach the disk.
 #[derive(Debug)]
 pub struct ReadOnlyFile(Content);
 
 impl ReadOnlyDisk {
-    /// `disk` for a reader that changes nothing.
+    /// Wraps `disk` so that nothing is written to it.
     pub fn new(disk: RealDisk) -> ReadOnlyDisk {
         ReadOnlyDisk { disk, files: Arc::default() }
     }
@@ -128,7 +129,7 @@ impl Disk for ReadOnlyDisk {
 }
 
 impl Changed {
-    /// Fills `out` from the file below, with zeros where it has no bytes.
+    /// Fills `out` from the underlying file, padding with zeros beyond its visible length.
     fn read_below(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         let there = self.below_len.saturating_sub(offset).min(out.len() as u64) as usize;
         let (read, zeros) = out.split_at_mut(there);
@@ -176,7 +177,8 @@ impl Changed {
     }
 }
 
-/// The pages of `len` bytes from `offset` on: the number of each, the first byte in it, and its part of the bytes.
+/// Splits the `len` bytes at `offset` along page boundaries. Yields the page number, the offset within the page, and
+/// the corresponding range of the caller's buffer.
 fn pages(offset: u64, len: usize) -> impl Iterator<Item = (u64, usize, std::ops::Range<usize>)> {
     let mut done = 0;
     std::iter::from_fn(move || {
@@ -240,7 +242,7 @@ mod tests {
     }
 
     proptest! {
-        /// A changed file reads as a copy in memory would, and the file below stays as it is.
+        /// A modified file reads the same as an in-memory copy, and the underlying file is unchanged.
         #[test]
         fn changes_are_read_and_never_written(before in proptest::collection::vec(any::<u8>(), 0..15_000),
                                               steps in proptest::collection::vec(step(), 0..12)) {

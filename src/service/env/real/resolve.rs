@@ -1,4 +1,4 @@
-//! Host names, by the resolver of the operating system.
+//! Resolves host names with the operating system's resolver.
 
 use std::{io, net::SocketAddr};
 
@@ -6,7 +6,7 @@ use tokio::net::lookup_host;
 
 use crate::env::{Env, Names};
 
-/// The socket addresses that `address` (`host:port`) stands for.
+/// Resolves `address` (`host:port`) to socket addresses.
 pub(super) async fn resolve<E: Env>(
     env: &E,
     names: &Names<Vec<SocketAddr>>,

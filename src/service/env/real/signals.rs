@@ -1,4 +1,4 @@
-//! SIGINT, SIGTERM and SIGCHLD.
+//! Handles SIGINT, SIGTERM and SIGCHLD.
 
 use std::sync::{
     Arc, LazyLock,
@@ -8,11 +8,11 @@ use std::sync::{
 use rustix::process::{Signal, getpid};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// True until the program catches both signals with [`stop_signal`].
+/// True until the program installs its SIGINT and SIGTERM handlers with [`stop_signal`].
 static ARE_UNCAUGHT: LazyLock<Arc<AtomicBool>> = LazyLock::new(|| Arc::new(AtomicBool::new(true)));
 
-/// Lets both signals end this process if it has PID 1, as in a container. The kernel drops each signal for which that
-/// process has no handler. The exit status is the one that a shell reports for a process that the signal has killed.
+/// Makes SIGINT and SIGTERM terminate this process if it runs as PID 1, as in a container. The kernel discards signals
+/// for which PID 1 has no handler. The exit status is 128 plus the signal number, as a shell would report it.
 pub fn exit_on_signal_as_init() {
     if getpid().is_init() {
         for number in [Signal::INT, Signal::TERM].map(Signal::as_raw) {
@@ -22,21 +22,22 @@ pub fn exit_on_signal_as_init() {
     }
 }
 
-/// Lets this process wait for its children. A parent that ignores SIGCHLD passes that on, and the kernel would then reap
-/// them at once and discard their exit status. A handler ends that, and `exec` resets it to the default in each child.
+/// Ensures that this process can collect the exit status of its children. An ignored SIGCHLD is inherited from the
+/// parent, and makes the kernel reap children immediately and discard their status. Installing a handler prevents that,
+/// and `exec` resets the handler to the default in each child.
 pub fn keep_status_of_children() {
     signal_hook::flag::register(Signal::CHILD.as_raw(), Arc::default()).expect("it can be caught");
 }
 
-/// Resolves at the next SIGINT or SIGTERM. From this call on, neither of them ends the process.
+/// Resolves at the next SIGINT or SIGTERM. After this call, neither signal terminates the process.
 ///
 /// # Panics
 ///
-/// Outside of a tokio runtime.
+/// Panics if called outside a tokio runtime.
 pub fn stop_signal() -> impl Future<Output = Signal> {
     let [mut interrupt, mut terminate] =
         [SignalKind::interrupt(), SignalKind::terminate()].map(|kind| signal(kind).expect("both can be caught"));
-    // Before the handlers are there, this would lose a signal.
+    // Clear the flag only after the handlers are installed, or a signal in between would be lost.
     ARE_UNCAUGHT.store(false, Ordering::SeqCst);
     async move {
         tokio::select! {

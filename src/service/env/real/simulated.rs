@@ -1,6 +1,6 @@
-//! The hook through which the simulator gives its network to a user's `Client::new`. Nothing else of a
-//! [`RealEnv`](super::RealEnv) needs one: the simulator drives the program's tokio runtime, and replaces the clock and
-//! the random numbers of the C library.
+//! The hook through which the simulator substitutes its network when a user's program calls `Client::new`. No other
+//! part of [`RealEnv`](super::RealEnv) needs a hook: the simulator drives the program's tokio runtime, and replaces the
+//! C library's clock and random numbers.
 
 use std::{cell::RefCell, fmt, io, sync::Arc};
 
@@ -11,7 +11,7 @@ thread_local! {
     static CURRENT: RefCell<Option<Arc<dyn SimulatedNetwork>>> = const { RefCell::new(None) };
 }
 
-/// Opens connections in place of TCP and TLS.
+/// A simulated network that replaces TCP and TLS for outbound connections.
 pub trait SimulatedNetwork: Send + Sync {
     /// Opens a byte stream to `address` (`host:port`).
     fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Box<dyn SimulatedStream>>>;
@@ -22,7 +22,7 @@ pub trait SimulatedStream: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> SimulatedStream for T {}
 
-/// Runs `work`. Each `RealEnv` that `work` creates on this thread connects through `network` for as long as it lives.
+/// Runs `work`. Every `RealEnv` that `work` creates on this thread connects through `network` for its whole lifetime.
 pub fn with_network<T>(network: Arc<dyn SimulatedNetwork>, work: impl FnOnce() -> T) -> T {
     let outer = CURRENT.replace(Some(network));
     let result = work();
@@ -30,7 +30,7 @@ pub fn with_network<T>(network: Arc<dyn SimulatedNetwork>, work: impl FnOnce() -
     result
 }
 
-/// The network of the enclosing [`with_network`].
+/// Returns the network of the enclosing [`with_network`] call, if there is one.
 pub(super) fn current() -> Option<Arc<dyn SimulatedNetwork>> {
     CURRENT.with_borrow(Clone::clone)
 }

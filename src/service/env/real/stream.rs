@@ -1,5 +1,5 @@
-//! Byte streams: TCP, over a [link](super::links) if the process has them, and with [TLS](super::tls) if it has
-//! certificates.
+//! The byte streams of the production environment: TCP, with optional [fault injection](super::links) and optional
+//! [TLS](super::tls).
 
 use std::{
     fmt,
@@ -26,20 +26,22 @@ use super::{
 };
 use crate::log;
 
-/// The time for a caller's handshake.
+/// The timeout for the TLS handshake of an inbound connection.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
-/// The time for a refused caller to read the alert and to close the connection.
+/// How long a rejected client has to read the TLS alert and close the connection.
 const ALERT_READ_MAX: Duration = Duration::from_secs(1);
 
-/// A byte stream.
+/// A connection of the production environment: plain TCP, TLS, or a simulated stream.
 #[derive(Debug)]
 pub struct RealStream {
     transport: Transport,
-    /// Whether no byte was read yet. The first ones show whether the other side agrees on TLS.
+    /// Whether nothing has been read yet. The first bytes reveal whether only one of the two sides uses TLS.
     is_unread: bool,
-    /// On a stream that was dialled with TLS, until its first write: the task that waits to read.
+    /// `Some` on an outbound TLS stream until its first write, which holds back reads. Contains the waker of a blocked
+    /// reader, if any.
     early_reader: Option<Option<Waker>>,
-    /// Set if the handshake takes any certificate, which names a user only if this verifier finds it valid.
+    /// Set if the handshake accepts any client certificate. The certificate then identifies a user only if this
+    /// verifier reports it as valid.
     verifier: Option<Arc<AnyCertificate>>,
 }
 
@@ -49,15 +51,16 @@ enum Transport {
     Accepted(Handshake),
     Encrypted(Box<TlsStream<Tcp>>),
     Simulated(Box<dyn SimulatedStream>),
-    /// The handshake failed, and the error was returned.
+    /// The TLS handshake failed, and its error has already been returned.
     Failed,
 }
 
-/// The handshake with a caller. It goes on when the stream is read or written, so that a slow caller does not hold up
-/// the next one.
+/// A server-side TLS handshake in progress. It is driven by reads and writes on the stream rather than by `accept`, so
+/// that a slow client does not delay the next one.
 struct Handshake {
     outcome: Pin<Box<dyn Future<Output = io::Result<TlsStream<Tcp>>> + Send>>,
-    /// The tasks that read and write. TCP wakes only the last one that asked.
+    /// The wakers of the reading and writing tasks. Both are kept because the socket wakes only the task that polled
+    /// last.
     waiting: Vec<Waker>,
 }
 
@@ -67,14 +70,14 @@ impl fmt::Debug for Handshake {
     }
 }
 
-/// Waits for the end of the handshake. After an alert the caller closes the connection: a browser that finds it closed
-/// does not name the reason.
+/// Completes the server handshake. On failure, waits for the client to close the connection after the alert, because a
+/// browser does not show the reason if the server closes first.
 async fn finish(accept: Accept<Tcp>) -> io::Result<TlsStream<Tcp>> {
     let from = accept.get_ref().map(Tcp::peer).unwrap_or_default();
     match accept.into_fallible().await {
         Ok(stream) => Ok(stream.into()),
         Err((error, mut tcp)) => {
-            // A caller that only opens and closes the connection is a health check.
+            // Log only TLS errors. A client that just connects and disconnects is a health check.
             if let Some(cause) = cause::cause(&error) {
                 log::warn!(from, "the TLS handshake of a caller fails: {cause}");
             }
@@ -84,8 +87,8 @@ async fn finish(accept: Accept<Tcp>) -> io::Result<TlsStream<Tcp>> {
     }
 }
 
-/// Judges the first bytes on a stream without TLS. A caller with TLS begins with a handshake record, and gets the
-/// port's own refusal. A port with TLS answers with an alert record.
+/// Detects a TLS peer from the first bytes read on a plaintext stream. A TLS server sends an alert record, which is an
+/// error. A TLS client sends a handshake record, which is only logged, since the port's protocol will reject it.
 fn check_plain(tcp: &Tcp, first: &[u8]) -> io::Result<()> {
     const ALERT: u8 = 21;
     const HANDSHAKE: u8 = 22;
@@ -135,7 +138,7 @@ impl RealStream {
         Self { early_reader: Some(None), ..Self::new(Transport::Encrypted(Box::new(stream))) }
     }
 
-    /// The common name in the other side's certificate, if that is valid.
+    /// Returns the common name in the peer's certificate, if the certificate is valid.
     pub(super) fn certified_name(&self) -> Option<String> {
         let Transport::Encrypted(stream) = &self.transport else { return None };
         let chain = stream.get_ref().1.peer_certificates()?;
@@ -145,8 +148,9 @@ impl RealStream {
         subject::common_name(chain.first()?)
     }
 
-    /// The first read. A dialled stream with TLS reads nothing before its first write: hyper would drop a refusal that
-    /// comes before its request, and report only that the connection is closed.
+    /// Performs the first read, and explains a TLS mismatch or a rejected certificate. An outbound TLS stream does not
+    /// read before its first write, because hyper would discard a rejection that precedes its request and report only a
+    /// closed connection.
     fn poll_first_read(&mut self, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         if let Some(reader) = &mut self.early_reader {
             *reader = Some(context.waker().clone());
@@ -161,13 +165,14 @@ impl RealStream {
         })
     }
 
-    /// As [`Self::poll_open`], for a write.
+    /// Returns the stream for writing once its handshake is complete, and wakes a reader that waited for the first
+    /// write.
     fn poll_writable(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Pin<&mut dyn Duplex>>> {
         self.early_reader.take().flatten().into_iter().for_each(Waker::wake);
         self.poll_open(context)
     }
 
-    /// The stream, once its handshake is over.
+    /// Drives a pending handshake, and returns the underlying stream once it is complete.
     fn poll_open(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Pin<&mut dyn Duplex>>> {
         if let Transport::Accepted(Handshake { outcome, waiting }) = &mut self.transport {
             if !waiting.iter().any(|waker| waker.will_wake(context.waker())) {
@@ -251,7 +256,7 @@ impl Tcp {
         Self { tcp, link }
     }
 
-    /// The host of the other side, for logs.
+    /// Returns the peer's IP address, for logging.
     fn peer(&self) -> String {
         self.tcp.peer_addr().map(|address| address.ip().to_canonical().to_string()).unwrap_or_default()
     }

@@ -1,6 +1,6 @@
-//! TCP. The kernel gives up a connection after some seconds if the other side went silent (a cut cable, a paused
-//! machine, a dropped container). Otherwise a connection could outlive a long partition, and carry its next heartbeat
-//! minutes after the network healed.
+//! TCP listeners and connections. Sockets are configured so that the kernel closes a connection within seconds if the
+//! peer becomes unresponsive (an unplugged cable, a paused machine, a removed container). Otherwise a connection could
+//! survive a long partition, and deliver its next heartbeat only minutes after the network has healed.
 
 use std::{
     io,
@@ -21,18 +21,19 @@ use super::{
 };
 use crate::env::Listener;
 
-/// An idle connection is probed after this time, and at this interval.
+/// How long a connection is idle before TCP keep-alive probes start.
 const PROBE_AFTER: Duration = Duration::from_secs(3);
 const PROBE_EVERY: Duration = Duration::from_secs(1);
 const PROBES: u32 = 3;
 
-/// The kernel counts a full window as silence too, and a client may pause while it reads a long answer.
+/// How long data sent to a client may stay unacknowledged. It is generous because the kernel also counts a full receive
+/// window, and a client may pause while reading a long response.
 const CLIENT_PAUSE_MAX: Duration = Duration::from_secs(60);
 
-/// Connections that wait to be accepted.
+/// The maximum number of connections waiting to be accepted.
 const BACKLOG: u32 = 128;
 
-/// A bound TCP socket.
+/// A TCP listener with optional TLS and source address filtering.
 #[derive(Debug)]
 pub struct RealListener {
     socket: TcpListener,
@@ -56,7 +57,7 @@ impl RealListener {
         Ok(Self { socket, protocol, tls, filter })
     }
 
-    /// The next connection that the filter admits.
+    /// Accepts connections until one passes the filter, and returns it.
     async fn admit(&self) -> io::Result<(TcpStream, SocketAddr)> {
         loop {
             let (stream, from) = self.socket.accept().await?;
@@ -70,7 +71,7 @@ impl RealListener {
         }
     }
 
-    /// The address that it is bound to.
+    /// Returns the local address that the listener is bound to.
     pub fn local_address(&self) -> io::Result<String> {
         self.socket.local_addr().map(|address| address.to_string())
     }
@@ -87,7 +88,7 @@ impl Listener for RealListener {
             Protocol::Http | Protocol::Redis => Callers::Clients,
         };
         prepare(&stream, callers);
-        // The port differs for each connection, and the log folds only equal lines.
+        // Omit the source port. It differs for each connection, and the log deduplicates only identical lines.
         let (tcp, from) = (Tcp::new(stream, None), from.ip().to_canonical().to_string());
         Ok(match &self.tls {
             Some(tls) => (RealStream::accepted(tls.accept(callers, tcp)), from),
@@ -96,7 +97,7 @@ impl Listener for RealListener {
     }
 }
 
-/// A socket at the first address of `address` that can be bound. It does not listen yet.
+/// Resolves `address`, and binds a socket to the first result that works. The socket is not listening yet.
 pub async fn bind_socket(address: &str) -> io::Result<TcpSocket> {
     let mut outcome = Err(io::Error::other("the name has no address"));
     for candidate in lookup_host(address).await? {
@@ -108,7 +109,7 @@ pub async fn bind_socket(address: &str) -> io::Result<TcpSocket> {
     outcome
 }
 
-/// `[::]` stands for all interfaces, with each version of IP that the system has.
+/// Binds a socket to `address`. `[::]` means all interfaces, with every IP version that the system supports.
 fn bind_one(address: SocketAddr) -> io::Result<TcpSocket> {
     let is_any = address.ip() == Ipv6Addr::UNSPECIFIED;
     let created = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() };
@@ -117,7 +118,7 @@ fn bind_one(address: SocketAddr) -> io::Result<TcpSocket> {
         created => created?,
     };
     if is_any {
-        // The default is the system's `bindv6only`.
+        // Accept IPv4 explicitly, since the default depends on the system's `bindv6only` setting.
         sockopt::set_ipv6_v6only(&socket, false)?;
     }
     socket.set_reuseaddr(true)?;
@@ -125,7 +126,7 @@ fn bind_one(address: SocketAddr) -> io::Result<TcpSocket> {
     Ok(socket)
 }
 
-/// Whether the kernel has no IPv6, or a sandbox forbids it.
+/// Returns whether `error` means that the kernel lacks IPv6 or a sandbox forbids it.
 fn lacks_ipv6(error: &io::Error) -> bool {
     matches!(
         Errno::from_io_error(error),
@@ -133,7 +134,8 @@ fn lacks_ipv6(error: &io::Error) -> bool {
     )
 }
 
-/// Connects to `address`, which resolves to `sockets`, over `links` and with `tls` if there are any.
+/// Connects to `address`, which resolves to `sockets`. Applies the injected faults of `links` and performs a TLS
+/// handshake, if those are set.
 pub(super) async fn connect(
     address: &str,
     sockets: impl Future<Output = io::Result<Vec<SocketAddr>>>,
@@ -156,8 +158,8 @@ pub(super) async fn connect(
     opened.await.map_err(|error| named(&format!("cannot connect to {address}"), error))
 }
 
-/// Sets the options that the system takes. A sandbox may refuse any of them, and the connection is then only slower, or
-/// its loss is noticed later. A stream that broke already refuses them too, and its reader will notice.
+/// Sets `TCP_NODELAY`, keep-alive and timeout options, ignoring errors. If a sandbox rejects an option, the connection
+/// is only slower, or its loss is detected later. If the stream is already broken, its reader will notice.
 fn prepare(stream: &TcpStream, callers: Callers) {
     let _ = stream.set_nodelay(true);
     let _ = sockopt::set_socket_keepalive(stream, true);

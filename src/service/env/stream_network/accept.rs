@@ -1,4 +1,4 @@
-//! The accepting side: a task for each address, and one for each connection.
+//! Inbound connections. Each listen address has an accept task, and each connection has a task of its own.
 
 use std::{
     io,
@@ -19,10 +19,10 @@ use crate::{
     log,
 };
 
-/// The pause after a failed accept, for instance without a free file descriptor.
+/// The delay after a failed accept, for example when the process is out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Accepts connections at one address. A port for writes closes when the node leaves.
+/// Accepts connections at one address. A port that carries writes is closed when the node starts to shut down.
 pub(super) async fn accept<E: Env>(shared: Arc<Shared<E>>, mut listener: E::Listener, listen: Arc<Listen>) {
     let leaving = shared.leaving.signal();
     loop {
@@ -68,7 +68,7 @@ async fn serve<E: Env>(slot: Slot<E>, listen: Arc<Listen>, stream: E::Stream, fr
     }
 }
 
-/// A place among the accepted connections, with the queue of answers for it.
+/// Registers an inbound connection and its response queue, and counts it against the connection limit until dropped.
 struct Slot<E: Env> {
     shared: Arc<Shared<E>>,
     number: u64,

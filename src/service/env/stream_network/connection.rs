@@ -1,4 +1,4 @@
-//! An open connection between two nodes: hellos, then envelopes in both directions.
+//! The I/O of one connection between two nodes: the exchange of hellos, then envelopes in both directions.
 
 use std::{future::pending, io, pin::pin, sync::Arc, time::Duration};
 
@@ -23,30 +23,33 @@ use crate::{
     wire::{Body, Envelope},
 };
 
-/// Bytes of one read.
+/// The buffer space in bytes that is reserved for each read.
 const READ_BYTES: usize = 64 << 10;
 
-/// Bytes of frames in one write. A larger frame is written alone.
+/// The target size in bytes of one batched write. Frames are never split, so the last one may exceed it.
 const WRITE_BYTES: Threshold<usize> = threshold!("link-write-bytes", 256 << 10);
 
-/// After a refusal this side reads on for this time and this many bytes, until the other side closes. Closing a socket
-/// with unread bytes would reset it, and the reset could overtake the reason.
+/// How long this side keeps reading after it has sent a refusal, waiting for the peer to close. Closing a socket with
+/// unread data sends a TCP reset, which could make the peer lose the refusal.
 const FAREWELL_MAX: Duration = Duration::from_secs(1);
+/// The maximum number of bytes that are read and discarded after sending a refusal.
 const FAREWELL_BYTES_MAX: u64 = 1 << 20;
 
-/// The time for the answers to the writes that a node has taken before it stops: the default deadline of a request,
-/// after which its caller has given up. The caller's later requests wait meanwhile.
+/// How long a stopping node waits for the responses to the writes that it has accepted. This is the default request
+/// deadline, after which the caller has given up. The caller's later requests are stalled in the meantime.
 const ANSWERS_MAX: Duration = Duration::from_secs(5);
 const ANSWERS_POLL: Duration = Duration::from_millis(2);
 
-/// The time for which a node of another cluster is overheard: a member without a leader asks for votes within it.
+/// How long a connection from a foreign cluster is inspected. A Prophet member without a leader requests votes within
+/// this time.
 const OVERHEAR_MAX: Duration = Duration::from_secs(3);
 
-/// The end of a connection.
+/// The reason why a connection closed or could not be established.
 pub(super) enum End {
-    /// One side refused the other, which had this identity.
+    /// The link protocol closed the connection, usually because one side rejected the other. Includes the peer's
+    /// identity, if known.
     Verdict(Option<Identity>, Verdict),
-    /// It could not be opened, or it broke.
+    /// The connection could not be established or was lost, for the given reason.
     Broken(String),
 }
 
@@ -56,7 +59,7 @@ impl From<io::Error> for End {
     }
 }
 
-/// The end of a connection that took too long to open.
+/// Returns the error for a handshake that timed out.
 fn too_slow() -> End {
     End::Broken(TIMED_OUT.into())
 }
@@ -69,18 +72,18 @@ pub(super) struct Connection<E: Env> {
     peer: Identity,
 }
 
-/// The sending half.
+/// The write half of a connection, which encodes and sends frames.
 struct Writer<E: Env> {
     stream: WriteHalf<E::Stream>,
     /// The last hello that this side sent.
     hello: Hello,
     frames: Vec<u8>,
-    /// A write has begun and not ended, so the other side could not read another frame.
+    /// Whether a write was started but not completed. The peer could not parse another frame after the partial one.
     inside_frame: bool,
 }
 
 impl<E: Env> Connection<E> {
-    /// Sends a hello on a stream that this node dialled for `channel`, and waits for the answer.
+    /// Performs the handshake on an outbound stream for `channel`: sends a hello, then waits for the peer's.
     pub(super) async fn dialled(shared: &Shared<E>, stream: E::Stream, channel: Channel) -> Result<Self, End> {
         let (mut reader, stream) = tokio::io::split(stream);
         let mut writer = Writer::new(stream, Hello::of(&shared.identity, channel));
@@ -93,10 +96,11 @@ impl<E: Env> Connection<E> {
         Self::stand(shared, reader, writer, link, heard.map(|(peer, _)| peer)).await
     }
 
-    /// Waits for a hello on an accepted stream, and answers it.
+    /// Performs the handshake on an inbound stream: waits for the peer's hello, then sends ours.
     pub(super) async fn accepted(shared: &Shared<E>, stream: E::Stream, channels: &[Channel]) -> Result<Self, End> {
         let (mut reader, stream) = tokio::io::split(stream);
-        // The other side chooses the channel, so this hello is not sent before that.
+        // The channel is a placeholder. This hello is replaced, before it is sent, once the peer has chosen the
+        // channel.
         let mut writer = Writer::new(stream, Hello::of(&shared.identity, Channel::Raft));
         let mut link = Link::new(channels, shared.limits.frame_bytes_max);
         let hear = async {
@@ -114,12 +118,13 @@ impl<E: Env> Connection<E> {
                 shared.report(NetworkEvent::CalledAsMember { peer: *peer }).await;
             }
             writer.send_refusal(shared, &mut reader, end).await;
-            // Reported as a refusal, this would make the node overhear every connection of that cluster.
+            // Do not report a refusal, or the node would go on to inspect every connection from that cluster.
             return Err(End::Broken("it is of another cluster".into()));
         }
         Self::stand(shared, reader, writer, link, heard).await
     }
 
+    /// Builds the connection if the handshake succeeded. Otherwise sends this side's refusal, if any, and fails.
     async fn stand(
         shared: &Shared<E>,
         mut reader: ReadHalf<E::Stream>,
@@ -136,12 +141,13 @@ impl<E: Env> Connection<E> {
         }
     }
 
-    /// The other side's identity.
+    /// Returns the peer's identity.
     pub(super) fn peer(&self) -> Identity {
         self.peer
     }
 
-    /// Moves envelopes in both directions until one side ends or refuses. Neither direction waits for the other.
+    /// Sends and receives envelopes until the connection closes or one side rejects the other. The two directions do
+    /// not block each other.
     pub(super) async fn run(self, shared: &Arc<Shared<E>>, via: &Via, outbox: &Outbox, writes: &Writes) -> End {
         let Self { mut reader, mut writer, mut link, peer } = self;
         let channel = writer.hello.channel;
@@ -156,8 +162,8 @@ impl<E: Env> Connection<E> {
             tokio::select! {
                 biased;
                 end = leaving => end,
-                // The writer comes before the reader: it pauses when the socket is full, while a busy reader could use
-                // all of the task's time. If it fails, the other side may have sent the reason.
+                // Poll the writer before the reader. The writer yields when the socket is full, whereas a busy reader
+                // could starve it. If the writer fails, keep reading briefly, since the peer may have sent the reason.
                 end = writer.run(shared, peer, outbox, writes) => {
                     within(&shared.env, FAREWELL_MAX, reading).await.unwrap_or(end)
                 }
@@ -175,7 +181,8 @@ impl<E: Env> Connection<E> {
     }
 }
 
-/// When the node stops: takes no further envelope, and lets the writer say goodbye after the last answer.
+/// Waits for the node to start shutting down, then stops accepting envelopes. After the last pending write has its
+/// response, or after a timeout, tells the writer to send the goodbye.
 async fn leave<E: Env>(shared: &Shared<E>, writes: &Writes, outbox: &Outbox) {
     shared.leaving.signal().raised().await;
     writes.close();
@@ -188,7 +195,7 @@ async fn leave<E: Env>(shared: &Shared<E>, writes: &Writes, outbox: &Outbox) {
     outbox.hang_up();
 }
 
-/// Reads until the first hello.
+/// Reads until the peer's first hello arrives, and returns its identity and channel.
 async fn hear_hello<E: Env>(
     shared: &Shared<E>,
     reader: &mut ReadHalf<E::Stream>,
@@ -203,8 +210,9 @@ async fn hear_hello<E: Env>(
     }
 }
 
-/// Sends a hello without a cluster, which the other side accepts, and reads until a raft message of Prophet comes. No
-/// message is passed on. `None` if the connection ends before.
+/// Checks whether a foreign peer treats this node as a Prophet member. Sends a hello without a cluster id, so that the
+/// peer accepts it, and reads until a Prophet raft message arrives. No message is delivered to the node. Returns `None`
+/// if the connection closes first.
 async fn overhear<E: Env>(shared: &Shared<E>, reader: &mut ReadHalf<E::Stream>, writer: &mut Writer<E>) -> Option<()> {
     let ours = Identity { cluster: ClusterId::NONE, ..shared.identity.get() };
     writer.hello = Hello::new(ours, Channel::Member);
@@ -220,7 +228,7 @@ async fn overhear<E: Env>(shared: &Shared<E>, reader: &mut ReadHalf<E::Stream>, 
     }
 }
 
-/// Reads and reports events until the connection ends.
+/// Reads frames and reports them to the node until the connection closes.
 async fn read<E: Env>(
     shared: &Shared<E>,
     reader: &mut ReadHalf<E::Stream>,
@@ -260,7 +268,7 @@ async fn fill<S: tokio::io::AsyncRead + Unpin>(reader: &mut S, link: &mut Link) 
 }
 
 impl<E: Env> Shared<E> {
-    /// The next event of `link`, judged with this node's present identity.
+    /// Decodes the next event of `link`, validating it against this node's current identity.
     fn next(&self, link: &mut Link) -> Result<Option<Event>, End> {
         let event = link.next(&self.identity.get());
         event.map_err(|verdict| End::Verdict(link.claimed(), verdict))
@@ -277,11 +285,12 @@ impl<E: Env> Writer<E> {
         self.write().await
     }
 
-    /// Writes queued envelopes until the connection ends.
+    /// Writes queued envelopes until the connection closes.
     async fn run(&mut self, shared: &Shared<E>, peer: Identity, outbox: &Outbox, writes: &Writes) -> End {
         loop {
             outbox.filled().await;
-            // Otherwise each request that a node passes on would have a system call of its own, on both nodes.
+            // Yield so that more messages can join the batch. Otherwise each forwarded request would cost a system call
+            // on both nodes.
             shared.env.let_others_run().await;
             let bodies = outbox.take(WRITE_BYTES.get() as u64);
             if bodies.is_empty() && outbox.is_hung_up() {
@@ -289,7 +298,7 @@ impl<E: Env> Writer<E> {
                     frame::put_goodbye(&mut self.frames, goodbye);
                     let _ = self.write().await;
                 }
-                // The other side closes too when it reads the end, and so the reader ends.
+                // The peer closes its side when it reads EOF, which in turn stops our reader.
                 let _ = self.stream.shutdown().await;
                 return End::Broken("this side closed".into());
             }
@@ -300,7 +309,8 @@ impl<E: Env> Writer<E> {
         }
     }
 
-    /// Encodes `bodies`, after another hello if this node has learnt its cluster or store, or of an older build.
+    /// Encodes `bodies` into the write buffer. A new hello precedes them if this node's cluster id, store id or
+    /// protocol number has changed.
     fn put(&mut self, shared: &Shared<E>, peer: Identity, bodies: Vec<Body>, writes: &Writes) {
         let hello = Hello::of(&shared.identity, self.hello.channel);
         let ours = hello.identity;
@@ -322,12 +332,13 @@ impl<E: Env> Writer<E> {
         self.stream.flush().await?;
         self.inside_frame = false;
         self.frames.clear();
-        // Returns the memory that a large frame needed.
+        // Release the memory that a large frame needed.
         self.frames.shrink_to(2 * WRITE_BYTES.get());
         Ok(())
     }
 
-    /// Sends the reason if this side refuses, and lets the other side read it before the connection closes.
+    /// If this side rejected the peer, sends the reason and gives the peer time to read it before the connection
+    /// closes.
     async fn send_refusal(mut self, shared: &Shared<E>, reader: &mut ReadHalf<E::Stream>, end: &End) {
         let End::Verdict(_, Verdict::Refuse(refusal)) = end else { return };
         if self.inside_frame {

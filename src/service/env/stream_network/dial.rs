@@ -1,4 +1,4 @@
-//! The dialling side: a task for each channel and address that this node sends to.
+//! Outbound connections. One task runs for each channel and address that this node sends to.
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,14 +19,14 @@ use crate::{
     log,
 };
 
-/// Pauses after a failed connect: the first and the longest.
+/// The initial delay before reconnecting, which grows with each failure up to [`BACKOFF_MAX`].
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
-/// An unconnected peer is forgotten if nothing was to be sent for this time.
+/// How long a disconnected peer may have nothing to send before its task and queue are removed.
 const FORGET_AFTER: Duration = Duration::from_secs(60);
 
-/// A peer that this node sends to.
+/// The task that maintains the outbound connection to one address on one channel.
 pub(super) struct Peer<E: Env> {
     pub(super) shared: Arc<Shared<E>>,
     pub(super) channel: Channel,
@@ -35,8 +35,8 @@ pub(super) struct Peer<E: Env> {
 }
 
 impl<E: Env> Peer<E> {
-    /// Connects whenever an envelope waits, until the peer is forgotten. After a connection broke it connects at once,
-    /// to learn whether the peer is still there.
+    /// Connects whenever an envelope is queued, until the peer is removed for being idle. After losing a connection,
+    /// reconnects even with an empty queue, to find out whether the peer is still running.
     pub(super) async fn run(self) {
         let mut rng = self.shared.env.rng();
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
@@ -48,7 +48,8 @@ impl<E: Env> Peer<E> {
                     false
                 }
                 Err(end) => {
-                    // No envelope asked for the first try after a connection, so it makes no pause longer.
+                    // The first attempt after a lost connection is only a liveness check, so its failure does not
+                    // increase the backoff.
                     let was_a_look = std::mem::take(&mut was_up);
                     let is_gone = was_a_look && matches!(end, End::Broken(_));
                     if !was_a_look {
@@ -73,7 +74,7 @@ impl<E: Env> Peer<E> {
         }
     }
 
-    /// Resolves when an envelope waits; `false` if the peer is forgotten instead.
+    /// Waits for an envelope to be queued and returns true. Returns false if the peer was removed for being idle.
     async fn wanted(&self) -> bool {
         loop {
             if within(&self.shared.env, FORGET_AFTER, self.outbox.filled()).await.is_some() {
@@ -85,7 +86,8 @@ impl<E: Env> Peer<E> {
         }
     }
 
-    /// Forgets this peer, unless an envelope waits by now. Its queue is closed then.
+    /// Closes the queue and removes this peer from the network. Returns false, and does neither, if an envelope has
+    /// been queued in the meantime.
     fn forget(&self) -> bool {
         let mut dialled = lock(&self.shared.dialled);
         if !self.outbox.close_if_empty() {
@@ -111,7 +113,7 @@ impl<E: Env> Peer<E> {
         lock(&self.shared.failures).failed(self.shared.env.now(), self.channel, &self.address, why);
     }
 
-    /// Uses the connection until it ends. True if it broke, false if this node has closed it.
+    /// Runs the connection until it closes. Returns true if it was lost, and false if this node closed it deliberately.
     async fn serve(&self, connection: Connection<E>) -> bool {
         let (channel, address) = (self.channel, self.address.clone());
         let peer = connection.peer();
@@ -127,7 +129,7 @@ impl<E: Env> Peer<E> {
         has_broken
     }
 
-    /// Reports the unsent envelopes, and a refusal if there was one.
+    /// Closes the queue, and reports the unsent requests and any refusal.
     async fn fail(&self, end: End) {
         for event in self.outbox.close().into_iter().filter_map(|body| dropped(self.channel, &self.address, body)) {
             self.shared.report(event).await;

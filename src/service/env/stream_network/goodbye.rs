@@ -1,6 +1,7 @@
-//! The graceful end of a connection for requests. A write that is on its way when a connection closes has an unknown
-//! outcome. So a node that stops takes no further envelope, answers the writes that it has taken, and names the last
-//! envelope that it took. The caller then knows that its later requests did not happen, and sends them elsewhere.
+//! Graceful shutdown of a request connection. A write that is in flight when its connection closes has an unknown
+//! outcome. To avoid that, a stopping node accepts no more envelopes, responds to the writes that it has accepted, and
+//! sends the sequence number of the last accepted envelope. The peer then knows that its later requests had no effect,
+//! and can retry them elsewhere.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -14,33 +15,34 @@ use crate::{
     wire::{Body, Goodbye, Request},
 };
 
-/// Writes that each end remembers. An earlier one keeps its unknown outcome.
+/// The maximum number of writes that each end of a connection tracks. The outcome of an older write stays unknown.
 const WRITES_MAX: usize = 4096;
 
-/// The writes on one connection.
+/// Tracks the write requests sent and received on one connection.
 #[derive(Default)]
 pub(super) struct Writes(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    /// The last ones that this side has sent, each with the number of its envelope.
+    /// The most recent writes that this side has sent, as envelope sequence number and call id.
     sent: VecDeque<(u64, CallId)>,
-    /// The highest call that has left `sent`.
+    /// The highest call id that was evicted from `sent`.
     earlier_max: CallId,
-    /// Those that this side has taken, and not answered.
+    /// The writes that this side has accepted but not yet responded to.
     unanswered: BTreeSet<CallId>,
+    /// The sequence number of the last accepted envelope.
     last_taken: u64,
     is_closed: bool,
 }
 
-/// The call of a request that a caller cannot simply repeat.
+/// Returns the call id if `body` is a write request, which its caller cannot safely retry.
 fn write_in(body: &Body) -> Option<CallId> {
     let Body::Request { call, request } = body else { return None };
     request.is_write().then_some(*call)
 }
 
 impl Writes {
-    /// This side sends `body` in the envelope `seq`.
+    /// Records that this side is sending `body` in the envelope with sequence number `seq`.
     pub fn send(&self, seq: u64, body: &Body) {
         if let Body::Response { call, .. } = body {
             lock(&self.0).unanswered.remove(call);
@@ -55,11 +57,12 @@ impl Writes {
         }
     }
 
-    /// Whether this side takes the envelope `seq`, which has arrived with `body`.
+    /// Records the arrival of `body` in the envelope with sequence number `seq`. Returns whether to deliver it to the
+    /// node.
     pub fn take(&self, seq: u64, body: &Body) -> bool {
         let mut state = lock(&self.0);
         if state.is_closed {
-            // A caller gives up its writes at a node that answers no ping.
+            // Keep accepting pings. A peer abandons its pending writes if this node stops responding to them.
             return matches!(body, Body::Request { request: Request::Ping, .. });
         }
         state.last_taken = seq;
@@ -70,7 +73,7 @@ impl Writes {
         true
     }
 
-    /// This side takes no further envelope but pings.
+    /// Stops accepting envelopes, except pings.
     pub fn close(&self) {
         lock(&self.0).is_closed = true;
     }
@@ -79,19 +82,19 @@ impl Writes {
         lock(&self.0).unanswered.is_empty()
     }
 
-    /// The goodbye, after [`Self::close`].
+    /// Returns the goodbye to send, or `None` if [`Self::close`] has not been called.
     pub fn goodbye(&self) -> Option<Goodbye> {
         let state = lock(&self.0);
         state.is_closed.then_some(Goodbye { last_taken: state.last_taken })
     }
 
-    /// The writes that this side has sent.
+    /// Returns the writes that this side has sent.
     pub fn sent(&self) -> SentWrites {
         let state = lock(&self.0);
         SentWrites { last: state.sent.iter().map(|(_, call)| *call).collect(), earlier_max: state.earlier_max }
     }
 
-    /// The calls that the other side has not taken before its goodbye.
+    /// Returns the call ids of the sent writes that the peer did not accept, according to its goodbye.
     pub fn not_taken(&self, Goodbye { last_taken }: Goodbye) -> Vec<CallId> {
         lock(&self.0).sent.iter().filter(|(seq, _)| *seq > last_taken).map(|(_, call)| *call).collect()
     }

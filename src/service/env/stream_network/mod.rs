@@ -1,31 +1,32 @@
-//! The network over byte streams. The server runs it over TCP, and the simulator runs the same code over its own
-//! streams.
+//! Implements [`Network`] over byte streams. The server runs this code over TCP, and the simulator runs it over
+//! simulated streams.
 //!
-//! A node dials one connection for each channel and address that it sends to. It answers over the connection on which a
-//! request came. A connection is dialled when an envelope waits, and stays open until it fails, or until the node
-//! finds that it leads to the wrong peer.
+//! A node dials one connection for each channel and address that it sends to, and responds on the connection on which a
+//! request arrived. A connection is dialled on demand. It stays open until it fails, or until the node finds that it
+//! leads to the wrong peer.
 //!
-//! An envelope is queued while its peer is being dialled. If that fails, or the connection breaks before the envelope
-//! was written, or the queue is full, a request is reported as [`NetworkEvent::Dropped`]. Raft messages and responses
-//! are lost without a report, since no caller waits for them. After a write its fate is unknown, and
-//! [`NetworkEvent::PeerLost`] says so when the connection breaks, unless the other side says [`goodbye`].
+//! An envelope is queued while its peer is being dialled. A request is reported as [`NetworkEvent::Dropped`] if
+//! dialling fails, if the connection breaks before the request is written, or if the queue is full. Raft messages and
+//! responses are dropped silently, since no caller waits for them. Once an envelope has been written, its delivery is
+//! unknown. [`NetworkEvent::PeerLost`] reports this when the connection breaks, unless the peer settles it with a
+//! [`goodbye`].
 //!
 //! Invariants:
-//! - `send` and `reply` never wait, so no caller can be part of a deadlock (by construction);
+//! - `send` and `reply` never block, so no caller can be part of a deadlock (by construction);
 //! - a dropped envelope was not written, not even in part (test `a_request_is_delivered_or_dropped_at_most_once`);
-//! - after `PeerLost` no event of that connection follows. It comes after the `Dropped` of all that the connection
-//!   had queued, and before the next one is dialled. An envelope that finds the queue closed may be reported later
+//! - `PeerLost` is the last event of a connection. It follows the `Dropped` events for the connection's queue, and
+//!   precedes the next dial. An envelope that finds the queue closed may be reported later
 //!   (test `a_lost_peer_comes_back_in_a_new_incarnation`);
-//! - the reader of a connection waits while the node has too many events, and so does the peer's writer behind it.
-//!   Writers never wait for readers of the same node, so two nodes cannot block each other
+//! - a connection's reader blocks while the node's event queue is full, which applies backpressure to the peer's
+//!   writer. Writers never wait for readers of the same node, so two nodes cannot deadlock
 //!   (test `a_full_queue_gives_back_and_a_slow_node_slows_its_peer`);
-//! - all tasks end when the last handle or the receiver of events is dropped
+//! - all tasks exit when the last handle or the event receiver is dropped
 //!   (test `the_tasks_end_with_the_last_handle`).
 //!
-//! Limits: one queue of events serves all channels, so a node that is slow to take snapshots is slow to take
-//! heartbeats. If a node takes no events at all, a `Dropped` may be lost, and the caller waits for its time-out. A
-//! `reply` to a message over a dialled connection goes over the present one, which may reach a later incarnation of the
-//! peer. So requests are only sent over dialled connections.
+//! Limits: all channels share one event queue, so a node that is slow to process snapshots is also slow to process
+//! heartbeats. If a node stops consuming events, a `Dropped` may be lost, and the caller waits for its timeout. A
+//! `reply` to a message from an outbound connection uses the current connection, which may lead to a later incarnation
+//! of the peer. Requests are therefore sent only on outbound connections.
 
 mod accept;
 mod connection;
@@ -60,18 +61,19 @@ use crate::{
 };
 use outbox::Outbox;
 
-/// The time for a connection to open, and again for the other side's hello.
+/// The timeout for establishing a connection.
 const CONNECT_MAX: Duration = Duration::from_secs(2);
+/// The timeout for the exchange of hellos on a new connection.
 const HELLO_MAX: Duration = Duration::from_secs(2);
 
-/// The interval at which a node that leaves looks whether its connections have ended.
+/// How often a node that is shutting down checks whether its inbound request connections have closed.
 const LEAVE_POLL: Duration = Duration::from_millis(5);
 
 /// A network over the byte streams of an [`Env`].
 #[derive(Clone)]
 pub struct StreamNetwork<E: Env> {
     shared: Arc<Shared<E>>,
-    /// Only the handles hold this. The tasks end when it is dropped.
+    /// Held only by the network's handles. Dropping the last one stops all background tasks.
     _alive: Arc<Raise>,
 }
 
@@ -81,24 +83,27 @@ struct Shared<E: Env> {
     identity: SharedIdentity,
     limits: NetworkLimits,
     stamp: Stamp,
+    /// The send queues of outbound connections, by channel and address.
     dialled: Mutex<BTreeMap<Channel, BTreeMap<String, Arc<Outbox>>>>,
+    /// The send queues of inbound connections, by connection number.
     accepted: Mutex<BTreeMap<u64, Arc<Outbox>>>,
     accepted_last: AtomicU64,
-    /// The accepted connections on which writes may come.
+    /// The number of open inbound connections that may carry writes.
     writers: AtomicU64,
-    /// See [`Network::leave`].
+    /// Raised by [`Network::leave`], when the node starts to shut down.
     leaving: Raise,
-    /// See [`Network::overhear`].
+    /// The foreign cluster whose next connection is inspected before it is rejected, see [`Network::overhear`].
     overheard: Mutex<Option<ClusterId>>,
     failures: Mutex<Failures>,
     events: mpsc::Sender<NetworkEvent>,
-    /// Envelopes that `send` could not queue, on their way to `events`: `send` cannot wait for space there.
+    /// Buffers `Dropped` events for a task that forwards them to `events`, since `send` must not block on that queue.
     dropped: mpsc::Sender<NetworkEvent>,
+    /// Raised when the last handle of the network is dropped.
     over: Signal,
 }
 
 impl<E: Env> StreamNetwork<E> {
-    /// Listens at every address of `setup`; fails if one cannot be bound.
+    /// Starts the network, listening at every address in `setup`. Fails if an address cannot be bound.
     #[allow(clippy::disallowed_methods, reason = "it is the one place that opens the ports for other nodes")]
     pub async fn start(env: E, setup: NetworkSetup) -> io::Result<(Self, mpsc::Receiver<NetworkEvent>)> {
         let Identity { node, incarnation, .. } = setup.identity.get();
@@ -184,13 +189,13 @@ impl<E: Env> Network for StreamNetwork<E> {
 }
 
 impl<E: Env> Shared<E> {
-    /// Runs `task` until it ends, or until the network does.
+    /// Spawns `task`, and cancels it when the network shuts down.
     fn spawn(self: &Arc<Self>, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
         let (over, events) = (self.over.clone(), self.events.clone());
         self.env.spawn(name, async move {
             tokio::select! {
                 biased;
-                // Raised when the last handle is gone.
+                // `over` is raised when the last handle of the network is dropped.
                 () = over.raised() => {}
                 () = events.closed() => {}
                 () = task => {}
@@ -198,12 +203,12 @@ impl<E: Env> Shared<E> {
         });
     }
 
-    /// The queue for a peer, if it has one.
+    /// Returns the send queue for a peer, if one exists.
     fn known_outbox(&self, channel: Channel, address: &str) -> Option<Arc<Outbox>> {
         lock(&self.dialled).get(&channel).and_then(|peers| peers.get(address)).cloned()
     }
 
-    /// The queue for a peer, and the task that empties it.
+    /// Returns the send queue for a peer. On first use, creates the queue and spawns the task that dials and drains it.
     fn outbox(self: &Arc<Self>, channel: Channel, address: &str) -> Arc<Outbox> {
         let mut dialled = lock(&self.dialled);
         let peers = dialled.entry(channel).or_default();
@@ -218,12 +223,12 @@ impl<E: Env> Shared<E> {
         outbox
     }
 
-    /// Reports an event. Waits until the node takes it.
+    /// Reports an event to the node. Waits while the event queue is full.
     async fn report(&self, event: NetworkEvent) {
         let _ = self.events.send(event).await;
     }
 
-    /// Reports a dropped envelope, from a place that cannot wait.
+    /// Reports a dropped envelope without blocking.
     fn drop_now(&self, channel: Channel, address: &str, body: Body) {
         if let Some(event) = dropped(channel, address, body)
             && self.dropped.try_send(event).is_err()
@@ -232,20 +237,21 @@ impl<E: Env> Shared<E> {
         }
     }
 
-    /// Reports another node's cluster, while this one has none.
+    /// Reports [`NetworkEvent::Contact`] if `peer` belongs to a cluster and this node does not yet.
     async fn report_contact(&self, peer: Identity) {
         if !peer.cluster.is_none() && self.identity.get().cluster.is_none() {
             self.report(NetworkEvent::Contact { peer }).await;
         }
     }
 
-    /// Reports a refusal by either side.
+    /// Reports that this node or the peer rejected a connection.
     async fn report_refused(&self, peer: Option<Identity>, address: &str, channels: &[Channel], verdict: &Verdict) {
         let (address, channels, why) = (address.to_owned(), channels.to_vec(), self.explain(verdict));
         self.report(NetworkEvent::Refused { peer, address, channels, why }).await;
     }
 
-    /// The `verdict` in words. An older build knows no remedy for the hello that it refuses, so this side adds it.
+    /// Formats `verdict` for the log. A pre-migration build that rejects our hello cannot suggest a fix, so this side
+    /// appends the upgrade instructions.
     fn explain(&self, verdict: &Verdict) -> String {
         if matches!(verdict, Verdict::Refused(_)) && self.identity.shuts_out_old_builds() {
             return format!("{verdict}. If that node runs a release before 0.1.7, {FULL_STOP}");
@@ -254,7 +260,7 @@ impl<E: Env> Shared<E> {
     }
 }
 
-/// The event for a dropped envelope, if a caller waits for an answer.
+/// Returns the `Dropped` event for `body` if it is a request. No caller waits for other messages.
 fn dropped(channel: Channel, address: &str, body: Body) -> Option<NetworkEvent> {
     match body {
         Body::Request { .. } => Some(NetworkEvent::Dropped { channel, address: address.to_owned(), body }),

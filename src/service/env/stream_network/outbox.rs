@@ -1,4 +1,4 @@
-//! The queue of a connection, limited by number and bytes. Any task fills it, and one empties it.
+//! The send queue of a connection, bounded by message count and bytes. It has many producers and one consumer.
 
 use std::{
     collections::VecDeque,
@@ -18,7 +18,7 @@ use crate::{
     wire::Body,
 };
 
-/// A queue of envelopes. A closed one takes nothing.
+/// A bounded queue of messages to send on one connection. While closed, it rejects all messages.
 #[derive(Debug)]
 pub(super) struct Outbox {
     limits: NetworkLimits,
@@ -28,10 +28,11 @@ pub(super) struct Outbox {
 
 #[derive(Debug, Default)]
 struct Waiting {
+    /// The queued messages, each with its encoded size in bytes.
     bodies: VecDeque<(u64, Body)>,
     bytes: u64,
     closed: bool,
-    /// Whether the connection is to be closed.
+    /// Whether the writer should close the connection once the queue is empty.
     is_hung_up: bool,
 }
 
@@ -40,8 +41,8 @@ impl Outbox {
         Self { limits, waiting: Mutex::default(), filled: Notify::new() }
     }
 
-    /// Queues `body`, or gives it back if the queue is full or closed, or if no frame can hold it. A body that is alone
-    /// in the queue may exceed the limit of bytes, so that a large one can pass.
+    /// Queues `body`. Returns it instead if the queue is full or closed, or if it exceeds the frame size limit. An
+    /// empty queue accepts a body above its byte limit, so that a large message can still be sent.
     #[must_use]
     pub(super) fn push(&self, body: Body) -> Option<Body> {
         let bytes = body_bytes(&body);
@@ -59,7 +60,7 @@ impl Outbox {
         None
     }
 
-    /// Resolves when something waits, or after [`Self::hang_up`]. For one caller at a time.
+    /// Resolves when a message is queued or [`Self::hang_up`] has been called. Only one task may wait at a time.
     pub(super) async fn filled(&self) {
         while self.is_idle() {
             self.filled.notified().await;
@@ -77,12 +78,12 @@ impl Outbox {
         self.filled.notify_one();
     }
 
-    /// Whether [`Self::hang_up`] was called since the queue was last closed.
+    /// Returns whether [`Self::hang_up`] was called since the queue was last closed.
     pub(super) fn is_hung_up(&self) -> bool {
         self.lock().is_hung_up
     }
 
-    /// Takes envelopes from the front, up to `bytes_max`.
+    /// Dequeues messages until their total size reaches `bytes_max` or the queue is empty.
     pub(super) fn take(&self, bytes_max: u64) -> Vec<Body> {
         let mut waiting = self.lock();
         let mut taken = Vec::new();
@@ -97,7 +98,7 @@ impl Outbox {
         taken
     }
 
-    /// Removes the request `call`. True if it was here.
+    /// Removes the request `call` from the queue. Returns true if it was queued.
     pub(super) fn withdraw(&self, call: CallId) -> bool {
         let mut waiting = self.lock();
         let Some(at) = waiting.bodies.iter().position(|(_, body)| body.is_request(call)) else { return false };
@@ -106,20 +107,20 @@ impl Outbox {
         true
     }
 
-    /// Closes the queue, and gives its content back.
+    /// Closes the queue and returns the unsent messages.
     pub(super) fn close(&self) -> Vec<Body> {
         let waiting = mem::replace(&mut *self.lock(), Waiting { closed: true, ..Waiting::default() });
         waiting.bodies.into_iter().map(|(_, body)| body).collect()
     }
 
-    /// Closes the queue if it is empty. True if it was.
+    /// Closes the queue if it is empty. Returns whether it is closed.
     pub(super) fn close_if_empty(&self) -> bool {
         let mut waiting = self.lock();
         waiting.closed |= waiting.bodies.is_empty();
         waiting.closed
     }
 
-    /// Opens the queue again.
+    /// Reopens a closed queue.
     pub(super) fn open(&self) {
         self.lock().closed = false;
     }

@@ -1,5 +1,5 @@
-//! The text of a refusal is only for people, so a later build may word it in any way. The
-//! simulator scrambles those texts, and a decision that still reads one goes wrong.
+//! Fault injection that scrambles the error messages in responses. These messages are meant for humans, and a later
+//! build may change them freely. Scrambling them in the simulator exposes any code that still branches on their text.
 
 use crate::{
     buggify::buggify,
@@ -7,7 +7,7 @@ use crate::{
     wire::{Body, CutReply, DataReply, JoinReply, ProphetReply, Response},
 };
 
-/// Scrambles the texts in `body` if the site strikes.
+/// Scrambles the error messages in `body` if the fault injection site fires.
 pub(super) fn at_site<E: Env>(body: &mut Body) {
     let texts = texts(body);
     buggify!(E, Upgrades, "refusal-reworded", !texts.is_empty(), return texts.into_iter().for_each(scramble));
@@ -30,7 +30,7 @@ fn texts(body: &mut Body) -> Vec<&mut String> {
     }
 }
 
-/// Backwards, a text can still be read in a report.
+/// Reverses `text`, which defeats string matching but leaves it decipherable in a failure report.
 fn scramble(text: &mut String) {
     *text = text.chars().rev().collect();
 }

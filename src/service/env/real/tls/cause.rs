@@ -1,5 +1,5 @@
-//! The cause of a failed handshake or of a bad certificate, in words for an administrator. They stay the same from one
-//! try to the next, so that the log can fold them.
+//! Turns handshake and certificate errors into messages for administrators. A message stays identical between attempts,
+//! so that the log can deduplicate it.
 
 use std::{
     io,
@@ -14,15 +14,15 @@ const UNKNOWN_AUTHORITY: &str = "is signed by an unknown authority";
 const NO_CERTIFICATE: &str =
     "the other side demands a TLS certificate, and this side has none; `ctl` takes one with --cert and --key";
 
-/// The last second of the year 9999. No certificate lasts longer, and no later date can be written.
+/// The last second of the year 9999, as Unix time. No certificate expires later, and a later date cannot be formatted.
 const LAST_DATE: Duration = Duration::from_secs(253_402_300_799);
 
-/// A time since 1970 as a date.
+/// Formats a time since the Unix epoch as an RFC 3339 date.
 pub(super) fn date(time: Duration) -> String {
     humantime::format_rfc3339_seconds(SystemTime::UNIX_EPOCH + time.min(LAST_DATE)).to_string()
 }
 
-/// The end of a sentence that begins with a certificate.
+/// Describes `error` as a phrase that completes "the certificate ...".
 pub(super) fn of_certificate(error: &CertificateError) -> String {
     let date = |time: &UnixTime| date(Duration::from_secs(time.as_secs()));
     match error {
@@ -31,7 +31,7 @@ pub(super) fn of_certificate(error: &CertificateError) -> String {
         CertificateError::NotValidYetContext { not_before, .. } => {
             format!("is not valid yet: it begins at {}, or this machine's clock is wrong", date(not_before))
         }
-        // All authorities of `matrixkv cert ca` have one name, so another one shows by its signature.
+        // All CAs created by `matrixkv cert ca` have the same name, so a foreign one shows up as a bad signature.
         CertificateError::UnknownIssuer | CertificateError::BadSignature => format!(
             "{UNKNOWN_AUTHORITY}: the secret, security.ca-path or --ca has another one, or an intermediate certificate is missing"
         ),
@@ -46,7 +46,7 @@ pub(super) fn of_certificate(error: &CertificateError) -> String {
     }
 }
 
-/// The reason why the other side has refused the certificate of this side, if the alert is of that kind.
+/// Explains why the peer rejected our certificate. Returns `None` if `alert` is not about a certificate.
 fn of_alert(alert: AlertDescription) -> Option<String> {
     let why = match alert {
         AlertDescription::CertificateRequired | AlertDescription::NoCertificate => return Some(NO_CERTIFICATE.into()),
@@ -60,7 +60,7 @@ fn of_alert(alert: AlertDescription) -> Option<String> {
     Some(format!("the other side refuses the TLS certificate of this side, which {why}"))
 }
 
-/// The cause of a failure of TLS; `None` if the connection itself has failed.
+/// Describes a TLS failure. Returns `None` if `error` comes from the underlying connection instead.
 pub(in crate::env::real) fn cause(error: &io::Error) -> Option<String> {
     let error = error.get_ref()?.downcast_ref()?;
     let cause = match error {
@@ -78,14 +78,15 @@ pub(in crate::env::real) fn cause(error: &io::Error) -> Option<String> {
     Some(cause.unwrap_or_else(|| format!("TLS fails: {error}")))
 }
 
-/// The error of a handshake with its cause in words.
+/// Replaces the message of a handshake error with an explanation for administrators.
 pub(super) fn of_handshake(error: io::Error) -> io::Error {
     let cause = cause(&error).unwrap_or_else(|| format!("the connection ends during the TLS handshake: {error}"));
     io::Error::new(error.kind(), cause)
 }
 
-/// In TLS 1.3 a caller's handshake ends before the other side judges its certificate. So it learns of a refusal when it
-/// reads. That error has the kind `PermissionDenied`, which means that the other side has taken none of the bytes.
+/// Converts a read error to `PermissionDenied` if the server rejected our certificate. That error kind tells the caller
+/// that the server processed none of the bytes sent. In TLS 1.3 the client finishes its handshake before the server
+/// verifies the certificate, so a rejection only surfaces on a read.
 pub(in crate::env::real) fn refusal(error: &io::Error) -> Option<io::Error> {
     let Error::AlertReceived(alert) = error.get_ref()?.downcast_ref()? else { return None };
     Some(io::Error::new(io::ErrorKind::PermissionDenied, of_alert(*alert)?))

@@ -1,5 +1,5 @@
-//! Judges a certificate with its intermediate ones: that of a caller at a port between nodes, a node's own, and one
-//! that `matrixkv cert` has made.
+//! Verifies certificate chains: those that peers present at the ports between nodes, a node's own, and those that
+//! `matrixkv cert` creates.
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,22 +17,22 @@ use webpki::{EndEntityCert, KeyUsage};
 
 use super::cause::of_certificate;
 
-/// The usage `serverAuth`, 1.3.6.1.5.5.7.3.1.
+/// The OID of the extended key usage `serverAuth`, 1.3.6.1.5.5.7.3.1.
 const SERVER_AUTH: &[u8] = &[43, 6, 1, 5, 5, 7, 3, 1];
 
-/// The authorities that a process trusts. As a verifier it accepts the certificates that may also serve: those of
-/// nodes.
+/// The certificate authorities that a process trusts. As a [`ClientCertVerifier`], it accepts only node certificates,
+/// which are those that are also valid for `serverAuth`.
 #[derive(Debug)]
 pub struct Authorities {
     certificates: Vec<CertificateDer<'static>>,
     pub(super) roots: Arc<RootCertStore>,
-    /// Accepts the certificates of clients too.
+    /// The verifier for client ports, which accepts client certificates as well as node certificates.
     pub(super) clients: Arc<dyn ClientCertVerifier>,
     pub(super) provider: Arc<CryptoProvider>,
 }
 
 impl Authorities {
-    /// The authorities with these certificates.
+    /// Creates a trust store from CA certificates.
     pub(super) fn new(certificates: Vec<CertificateDer<'static>>) -> Result<Authorities, String> {
         let mut roots = RootCertStore::empty();
         for certificate in &certificates {
@@ -43,18 +43,18 @@ impl Authorities {
         Ok(Authorities { certificates, roots, clients: clients.map_err(|error| error.to_string())?, provider })
     }
 
-    /// Their certificates.
+    /// Returns the trusted CA certificates.
     pub fn certificates(&self) -> &[CertificateDer<'static>] {
         &self.certificates
     }
 
-    /// Checks `chain` as the ports for clients do. Gives the earliest end of its certificates and of their authority's,
-    /// as time since 1970.
+    /// Verifies `chain` as a client port would. Returns the earliest expiry among its certificates and their CA, as
+    /// time since the Unix epoch.
     pub fn check_client(&self, chain: &[CertificateDer<'_>]) -> Result<Duration, String> {
         self.check(&*self.clients, chain)
     }
 
-    /// As [`Self::check_client`], for the ports between nodes.
+    /// Verifies `chain` as a port between nodes would. Returns the earliest expiry, like [`Self::check_client`].
     pub fn check_node(&self, chain: &[CertificateDer<'_>]) -> Result<Duration, String> {
         self.check(self, chain)
     }
@@ -66,7 +66,8 @@ impl Authorities {
         self.end_of_path(first, intermediates, now).map_err(|error| format!("the certificate is not valid: {error}"))
     }
 
-    /// Only the certificates that lead to an authority count: a file may have others, old or of another authority.
+    /// Returns the earliest expiry on the verified path from `first` to a trusted CA. Other certificates are ignored,
+    /// since a file may also contain old ones or those of another CA.
     fn end_of_path(
         &self,
         first: &CertificateDer<'_>,
@@ -83,7 +84,7 @@ impl Authorities {
     }
 }
 
-/// The other provider of rustls takes minutes to compile.
+/// Returns the `ring` crypto provider. rustls's other provider takes minutes to compile.
 #[expect(deprecated, reason = "ring has no algorithms against quantum computers")]
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
@@ -96,13 +97,15 @@ fn describe(error: Error) -> String {
     }
 }
 
-/// The first fault that webpki finds in one certificate. It looks at dates and usage before it seeks an authority.
+/// Returns the first error that webpki finds in `certificate` when no CA is trusted. webpki checks the validity period
+/// and the key usage before it looks for an issuer.
 fn first_fault(certificate: &CertificateDer<'_>, at: UnixTime, usage: KeyUsage) -> Option<webpki::Error> {
     let parsed = EndEntityCert::try_from(certificate);
     parsed.and_then(|parsed| parsed.verify_for_usage(&[], &[], &[], at, usage, None, None).map(drop)).err()
 }
 
-/// The end of a certificate. webpki shows it only in the error for a later time.
+/// Returns the expiry of `certificate`. webpki exposes it only in an error, so this verifies at a time far in the
+/// future.
 fn end_of(certificate: &CertificateDer<'_>) -> Option<Duration> {
     match first_fault(certificate, UnixTime::since_unix_epoch(Duration::MAX), KeyUsage::client_auth())? {
         webpki::Error::CertExpired { not_after, .. } => Some(Duration::from_secs(not_after.as_secs())),
@@ -110,7 +113,7 @@ fn end_of(certificate: &CertificateDer<'_>) -> Option<Duration> {
     }
 }
 
-/// Whether a caller that dials `host` accepts the names in `certificate`.
+/// Returns whether `certificate` is valid for the name `host`.
 pub fn names_host(certificate: &CertificateDer<'_>, host: &str) -> bool {
     let parsed = EndEntityCert::try_from(certificate).ok().zip(ServerName::try_from(host).ok());
     parsed.is_some_and(|(parsed, name)| parsed.verify_is_valid_for_subject_name(&name).is_ok())
@@ -128,8 +131,8 @@ impl ClientCertVerifier for Authorities {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         let verified = self.clients.verify_client_cert(certificate, intermediates, now)?;
-        // A certificate that names no usage is valid for all. That is usual for an intermediate one, but it would make
-        // a node of any client.
+        // Require `serverAuth` explicitly. A certificate without an extended key usage is valid for every usage, which
+        // is normal for an intermediate CA, but would let any such client act as a node.
         let names_usage = matches!(
             first_fault(certificate, now, KeyUsage::required(SERVER_AUTH)),
             Some(webpki::Error::UnknownIssuer)

@@ -1,11 +1,11 @@
-//! TLS for all connections of a process. Both sides show a certificate of the same authority.
+//! TLS for all connections of a process. Both sides present a certificate signed by the same CA.
 //!
-//! A node's certificate is valid for both ends of a connection, a client's only for the dialling end. So the ports
-//! between nodes accept only certificates that may serve, and a client cannot pose as a node.
+//! A node's certificate is valid for both server and client authentication, a client's only for the latter. The peer
+//! ports accept only certificates that are valid for server authentication, so a client cannot impersonate a node.
 //!
-//! A process reads its certificate from files, or issues it in memory from the cluster's secret. It does so again when a
-//! file has changed, and it renews an issued certificate daily. Open connections keep the certificates that they began with.
-//! No session is resumed: a resumed one shows no certificate, so it would let in one that has expired since.
+//! A process either reads its certificate from files, or issues it in memory from the cluster secret. It reloads when a
+//! file changes, and renews an issued certificate daily. Open connections keep their original certificates. Session
+//! resumption is disabled: a resumed session presents no certificate, so it would admit one that has since expired.
 
 pub(super) mod cause;
 mod chain;
@@ -43,23 +43,23 @@ use self::{
 use super::stream::Tcp;
 use crate::log;
 
-/// The interval at which the files are looked at.
+/// How often the certificate files are checked for changes.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 /// An issued certificate is renewed when the wall clock has moved this far, in either direction.
 const RENEW_AFTER: Duration = Duration::from_hours(24);
 
-/// The files, in PEM.
+/// The paths of the PEM files that configure TLS.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TlsFiles {
-    /// The authority's certificate. There may be several, while one replaces another.
+    /// The CA certificate file. It may contain several certificates during a CA rotation.
     pub ca: PathBuf,
-    /// The certificate of this process, with intermediate ones, and its private key. A client may have none.
+    /// The certificate chain file and the private key file of this process. Optional for a client.
     pub own: Option<(PathBuf, PathBuf)>,
 }
 
 /// Issues the certificate of a process from the cluster's secret.
 pub trait IssueCertificate: std::fmt::Debug + Send + Sync {
-    /// A new certificate with its private key, signed with the key that the file `secret` has now.
+    /// Issues a new certificate and private key, signed with the CA key that the file `secret` currently contains.
     fn issue(&self, secret: &Path) -> Result<(CertificateDer<'static>, PrivateKeyDer<'static>), String>;
 }
 
@@ -67,43 +67,44 @@ pub trait IssueCertificate: std::fmt::Debug + Send + Sync {
 #[derive(Debug)]
 struct Source {
     files: TlsFiles,
-    /// If this is set, `files.ca` is a secret, and `files.own` is `None`.
+    /// Issues certificates in memory. If set, `files.ca` is the cluster secret file, and `files.own` is `None`.
     issuer: Option<Box<dyn IssueCertificate>>,
 }
 
-/// The callers that a port accepts.
+/// The kind of peer that a port accepts, which selects its TLS configuration.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Callers {
     Nodes,
     Clients,
-    /// Clients of gRPC demand that the handshake agrees on HTTP/2.
+    /// gRPC clients, which require HTTP/2 to be negotiated through ALPN.
     Http2Clients,
 }
 
-/// The certificates of a process. Cheap to clone.
+/// The TLS configuration of a process, which can be reloaded from its files. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Tls {
     source: Arc<Source>,
     clients_need_certificate: bool,
-    /// See [`Self::accepting_self_signed`].
+    /// Whether servers may present a trusted self-signed certificate, see [`Self::accepting_self_signed`].
     accepts_self_signed: bool,
-    /// On a node: the hosts at which other nodes dial it.
+    /// The host names at which other nodes dial this node. `None` on a client.
     hosts: Option<Arc<[String]>>,
     present: Arc<RwLock<Present>>,
 }
 
-/// As of the last time that the files were read.
+/// The TLS configuration built by the most recent load of the certificate files.
 #[derive(Debug)]
 struct Present {
+    /// The stamps of the files at load time, for detecting changes.
     changed: Vec<Option<Stamp>>,
-    /// The wall clock at that time.
+    /// The wall-clock time at which the files were loaded.
     read_at: SystemTime,
     authorities: Arc<Authorities>,
     dial: Arc<ClientConfig>,
     serve: Option<Serve>,
-    /// On a node: the earliest end of a certificate of its chain, as time since 1970.
+    /// The earliest expiry in the certificate chain, as time since the Unix epoch. `None` on a client.
     end: Option<Duration>,
-    /// On a node: its hosts that the certificate does not name.
+    /// The host names of this node that its certificate does not cover. Empty on a client.
     unnamed: Vec<String>,
 }
 
@@ -114,25 +115,27 @@ struct Serve {
     for_http2_clients: Arc<ServerConfig>,
 }
 
-/// The marks by which a change of a file shows. Its time of modification would not do, since `cp -p` and the builders of
-/// images set that time.
+/// The file metadata used to detect that a file has changed. The modification time is unsuitable, since `cp -p` and
+/// image builders set it explicitly.
 #[derive(Debug, PartialEq, Eq)]
 struct Stamp {
     inode: u64,
     bytes: u64,
-    /// The last change of the inode, in seconds and nanoseconds. No program can set it.
+    /// The inode's change time (`ctime`) in seconds and nanoseconds, which programs cannot set.
     changed: (i64, i64),
 }
 
 impl Tls {
-    /// Reads the files. The error names the one that is wrong. With `clients_need_certificate` every port asks for a
-    /// certificate, otherwise only those between nodes do.
+    /// Loads the TLS configuration from `files`. An error identifies the file that is invalid. If
+    /// `clients_need_certificate` is set, every port requires a client certificate. Otherwise only the ports between
+    /// nodes do.
     pub fn read(files: TlsFiles, clients_need_certificate: bool) -> Result<Tls, String> {
         Tls::with_hosts(Source { files, issuer: None }, clients_need_certificate, None)
     }
 
-    /// As [`Self::read`], for a node that others dial at `addresses`. It fails if they would refuse its chain. A
-    /// missing name is only logged, since no other node may ever dial that address.
+    /// Loads the TLS configuration of a node that is reachable at `addresses`. Fails if other nodes would reject its
+    /// certificate chain. A host name that the certificate does not cover is only logged, since that address may never
+    /// be dialled.
     pub fn read_for_node(files: TlsFiles, clients_need_certificate: bool, addresses: &[&str]) -> Result<Tls, String> {
         let mut hosts: Vec<_> = addresses.iter().map(|address| host_of(address).to_owned()).collect();
         hosts.sort();
@@ -142,13 +145,14 @@ impl Tls {
         Ok(tls)
     }
 
-    /// For a client that has the cluster's `secret`.
+    /// Creates a client's TLS configuration, with a certificate issued from the cluster `secret`.
     #[doc(hidden)]
     pub fn issue(secret: PathBuf, issuer: Box<dyn IssueCertificate>) -> Result<Tls, String> {
         Tls::with_hosts(Source::secret(secret, issuer), true, None)
     }
 
-    /// As [`Self::issue`], for a node. The `issuer` must name the node's hosts.
+    /// Creates a node's TLS configuration, with a certificate issued from the cluster `secret`. The `issuer` must
+    /// include the node's host names in the certificate.
     #[doc(hidden)]
     pub fn issue_for_node(
         secret: PathBuf,
@@ -164,21 +168,21 @@ impl Tls {
         Ok(Tls { source: Arc::new(source), clients_need_certificate, accepts_self_signed: false, hosts, present })
     }
 
-    /// Also accepts a server that shows one of the authorities' own certificates, as clients of S3 do.
+    /// Also accepts a server that presents one of the trusted CA certificates as its own, as S3 clients do.
     #[doc(hidden)]
     pub fn accepting_self_signed(self) -> Tls {
         self.present.write().expect("no holder panics").accept_self_signed();
         Tls { accepts_self_signed: true, ..self }
     }
 
-    /// Asks for HTTP/2 in each handshake, as servers of gRPC demand.
+    /// Requests HTTP/2 through ALPN on outbound connections, as gRPC servers require.
     #[doc(hidden)]
     pub fn for_http2(self) -> Tls {
         Arc::make_mut(&mut self.present.write().expect("no holder panics").dial).alpn_protocols = vec![b"h2".into()];
         self
     }
 
-    /// Reads the files again whenever they have changed. Never returns.
+    /// Reloads the certificates whenever their files change, and logs an error when one expires. Never returns.
     pub async fn keep_fresh(self) {
         let mut reported_end = None;
         loop {
@@ -206,7 +210,7 @@ impl Tls {
                 *present = new;
                 log::info!(ca = %self.source.files.ca.display(), "new connections use the new certificate");
             }
-            // They may be half written, or become valid later. So they are read again at the next look.
+            // The files may be partly written or not valid yet, so the next check tries again.
             Err(error) => log::warn!("the old certificate stays in use: {error}"),
         }
     }
@@ -220,6 +224,7 @@ impl Tls {
         lost.map(|host| self.lacks(host)).map_or(Ok(new), Err)
     }
 
+    /// Returns the message for a certificate that does not cover `host`.
     fn lacks(&self, host: &str) -> String {
         named(
             self.source.paths().0,
@@ -227,14 +232,15 @@ impl Tls {
         )
     }
 
-    /// On a node: the earliest end of a certificate of the chain in use, as time since 1970.
+    /// Returns the earliest expiry in the current certificate chain, as time since the Unix epoch. `None` on a client.
     pub(super) fn end(&self) -> Option<Duration> {
         self.present().end
     }
 
-    /// Dials: the other side must have a certificate for the host of `address`.
+    /// Performs the client handshake on `tcp`. The server's certificate must be valid for the host of `address`.
     pub(super) async fn connect(&self, address: &str, tcp: Tcp) -> io::Result<TlsStream<Tcp>> {
-        // A client has no task that looks at its files. It dials seldom, since it keeps its connections.
+        // A client has no background task that reloads its files, so check here. This is cheap, since clients reuse
+        // their connections.
         if self.hosts.is_none() {
             self.reload_if_changed();
         }
@@ -245,12 +251,13 @@ impl Tls {
         Ok(connector.connect(name, tcp).await.map_err(cause::of_handshake)?.into())
     }
 
-    /// Whether this process has a certificate, without which it can only dial.
+    /// Returns whether this process has its own certificate, which it needs in order to accept connections.
     pub(super) fn can_serve(&self) -> bool {
         self.present().serve.is_some()
     }
 
-    /// Begins the handshake with a caller. If that takes any certificate, its verifier comes too.
+    /// Starts the server handshake on `tcp`. If the port accepts any client certificate, also returns the verifier,
+    /// which can later tell whether the certificate was valid.
     pub(super) fn accept(&self, callers: Callers, tcp: Tcp) -> (Accept<Tcp>, Option<Arc<AnyCertificate>>) {
         let present = self.present();
         let serve = present.serve.as_ref().expect("a port is opened with a certificate only");
@@ -262,7 +269,7 @@ impl Tls {
         if callers != Callers::Http2Clients || self.clients_need_certificate {
             return (TlsAcceptor::from(config.clone()).accept(tcp), None);
         }
-        // rustls tells a verifier nothing about the connection, so each connection needs its own.
+        // Create a verifier per connection, since rustls does not tell a verifier which connection it is checking.
         let verifier = AnyCertificate::new(present.authorities.clone());
         let mut optional = server_config(&present.authorities, verifier.clone(), config.cert_resolver.clone());
         optional.alpn_protocols.clone_from(&config.alpn_protocols);
@@ -279,12 +286,12 @@ impl Source {
         Source { files: TlsFiles { ca: secret, own: None }, issuer: Some(issuer) }
     }
 
-    /// The files that an error in the certificate or in the key of this process names.
+    /// Returns the paths to cite in errors about this process's certificate and key, in that order.
     fn paths(&self) -> (&Path, &Path) {
         self.files.own.as_ref().map_or((&self.files.ca, &self.files.ca), |(cert, key)| (cert, key))
     }
 
-    /// The certificate chain of this process and its key, if it has any.
+    /// Reads or issues this process's certificate chain and private key. Returns `None` if it has no certificate.
     fn own(&self) -> Result<Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>, String> {
         if let Some(issuer) = &self.issuer {
             let (certificate, key) = issuer.issue(&self.files.ca)?;
@@ -307,7 +314,8 @@ fn host_of(address: &str) -> &str {
 }
 
 impl Present {
-    /// `hosts` are those of a node. A client's chain is not checked, since the nodes may trust other authorities.
+    /// Loads the certificates and builds the rustls configurations. `hosts` is set on a node, whose own chain is then
+    /// verified. A client's chain is not verified, since the nodes may trust other CAs.
     fn read(source: &Source, clients_need_certificate: bool, hosts: Option<&[String]>) -> Result<Present, String> {
         let files = &source.files;
         let changed = changed(files);
@@ -366,14 +374,14 @@ fn server_config(
     config
 }
 
-/// A resumed session would skip the check of the certificate, which may have been replaced since.
+/// Disables session resumption. A resumed session would skip verifying the certificate, which may have been replaced.
 fn without_resumption(mut config: ClientConfig) -> Arc<ClientConfig> {
     config.resumption = Resumption::disabled();
     Arc::new(config)
 }
 
 impl TlsFiles {
-    /// The certificates in the file `ca`, as PEM. Keys and tokens in that file are left out.
+    /// Returns the certificates in the `ca` file as PEM, omitting any keys and tokens in that file.
     #[doc(hidden)]
     pub fn ca_pem(&self) -> Result<String, String> {
         let sections = certificates(&self.ca)?.into_iter().map(|der| pem::Pem::new("CERTIFICATE", der.to_vec()));
@@ -385,7 +393,7 @@ impl TlsFiles {
 }
 
 impl Authorities {
-    /// The authorities of a file. The error names it.
+    /// Reads the CA certificates from a PEM file. An error includes the path.
     pub fn read(path: &Path) -> Result<Authorities, String> {
         Authorities::new(certificates(path)?).map_err(|why| named(path, why))
     }

@@ -1,4 +1,5 @@
-//! Asks for a certificate at a port where none is needed, since it names the user of a client of etcd.
+//! Requests a client certificate on a port that does not require one, because etcd clients may use it to identify their
+//! user.
 
 use std::sync::{
     Arc,
@@ -14,13 +15,13 @@ use rustls::{
 
 use super::Authorities;
 
-/// The verifier of one connection. It lets each caller in, since a client with a password must not be locked out by a
-/// certificate that is expired or foreign, cannot be parsed, or has too weak a key. **So the handshake proves nothing,**
-/// and the certificate names nobody unless it [is valid](Self::is_valid).
+/// A per-connection verifier that accepts every client. A client with a password must not be locked out because its
+/// certificate is expired, from a foreign CA, unparsable, or has a weak key. **A completed handshake therefore proves
+/// nothing:** the certificate identifies a user only if it [is valid](Self::is_valid).
 #[derive(Debug)]
 pub(in crate::env::real) struct AnyCertificate {
     authorities: Arc<Authorities>,
-    /// Whether the caller has proved that it has the key of its certificate.
+    /// Whether the client has proved possession of its certificate's private key.
     has_key: AtomicBool,
 }
 
@@ -29,7 +30,7 @@ impl AnyCertificate {
         Arc::new(AnyCertificate { authorities, has_key: AtomicBool::new(false) })
     }
 
-    /// Whether a port that demands certificates would have accepted the caller, which has shown `chain`.
+    /// Returns whether a port that requires certificates would have accepted this client, which presented `chain`.
     pub fn is_valid(&self, chain: &[CertificateDer<'_>]) -> bool {
         self.has_key.load(SeqCst) && self.authorities.check_client(chain).is_ok()
     }

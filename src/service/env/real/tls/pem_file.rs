@@ -1,4 +1,4 @@
-//! Reads certificates and private keys from PEM files. Each error names its file.
+//! Reads certificates and private keys from PEM files. Every error includes the file's path.
 
 use std::{
     fmt,
@@ -13,10 +13,10 @@ use rustls::pki_types::{
     pem::{self, PemObject},
 };
 
-/// The longest file. A system's list of all public authorities has less than one megabyte.
+/// The maximum size of a PEM file in bytes. A system's bundle of all public CAs is below one megabyte.
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
-/// The text of a file, without the byte order marks that would hide the line after them.
+/// Reads a PEM file and strips byte order marks, which would keep the parser from recognizing the following line.
 pub fn read_pem(path: &Path) -> Result<Vec<u8>, String> {
     let mut bytes = Vec::new();
     let read = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
@@ -26,7 +26,7 @@ pub fn read_pem(path: &Path) -> Result<Vec<u8>, String> {
     Ok(String::from_utf8_lossy(&bytes).replace('\u{feff}', "").into_bytes())
 }
 
-/// Explains the two errors that are usual for a file that is mounted into a container.
+/// Formats a read error, with a hint for the two mistakes that are common when mounting a file into a container.
 fn unreadable(path: &Path, error: &io::Error) -> String {
     let hint = match (error.kind(), fs::metadata(path)) {
         (io::ErrorKind::IsADirectory, _) => {

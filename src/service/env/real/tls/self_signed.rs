@@ -1,5 +1,6 @@
-//! Accepts a server whose own certificate is among the trusted authorities. `openssl req -x509` marks a self-signed
-//! certificate as an authority, and webpki refuses that at a server. Only servers of S3 get this exception.
+//! Accepts a server whose certificate is itself one of the trusted CA certificates. `openssl req -x509` marks a
+//! self-signed certificate as a CA, and webpki rejects such a certificate from a server. This exception applies only to
+//! S3 servers.
 
 use std::sync::Arc;
 
@@ -40,7 +41,7 @@ impl ServerCertVerifier for SelfSigned {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         match self.usual.verify_server_cert(certificate, intermediates, name, ocsp, now) {
-            // webpki checks the dates before it finds this fault, and the name afterwards.
+            // webpki has already checked the validity period when it reports this error, but not yet the host name.
             Err(Error::InvalidCertificate(CertificateError::Other(other)))
                 if matches!(other.0.downcast_ref(), Some(webpki::Error::CaUsedAsEndEntity)) =>
             {

@@ -1,4 +1,4 @@
-//! The common name of a certificate. webpki gives the subject only as DER, which yasna reads.
+//! Extracts the common name from a certificate. webpki exposes the subject only as DER, which is parsed with yasna.
 
 use rustls::pki_types::CertificateDer;
 use webpki::EndEntityCert;
@@ -10,17 +10,18 @@ use yasna::{
 
 const COMMON_NAME: &[u64] = &[2, 5, 4, 3];
 
-/// The last common name of the subject, which is the one that etcd takes. `None` if any part of the subject is
-/// malformed, since an earlier name would be that of another user.
+/// Returns the last common name in the certificate's subject, which is the one that etcd uses. Returns `None` if any
+/// part of the subject is malformed, since falling back to an earlier name would identify a different user.
 pub(in crate::env::real) fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
     let parsed = EndEntityCert::try_from(certificate).ok()?;
-    // webpki has removed the header of the sequence.
+    // Restore the `SEQUENCE` header, which webpki has stripped.
     let subject = yasna::construct_der(|der| der.write_sequence(|sets| sets.next().write_der(parsed.subject())));
     let (_, name) = attributes(&subject).ok()?.into_iter().rfind(|(kind, _)| kind.components() == COMMON_NAME)?;
     text(&name)
 }
 
-/// The types and values in a subject. It is read as BER, since some authorities do not sort their sets.
+/// Returns the type and value of each attribute in `subject`. Parses it as BER, since some CAs do not sort their sets
+/// as DER requires.
 fn attributes(subject: &[u8]) -> yasna::ASN1Result<Vec<(ObjectIdentifier, TaggedDerValue)>> {
     let sets = yasna::parse_ber(subject, |subject| {
         subject.collect_sequence_of(|set| {
@@ -32,7 +33,7 @@ fn attributes(subject: &[u8]) -> yasna::ASN1Result<Vec<(ObjectIdentifier, Tagged
     Ok(sets.concat())
 }
 
-/// The characters of a string of any type. Their set is not checked, since some authorities put `_` or `@` into a
+/// Decodes an ASN.1 string of any type. The character set is not enforced, since some CAs put `_` or `@` into a
 /// `PrintableString`.
 fn text(string: &TaggedDerValue) -> Option<String> {
     let width = match string.tag() {
