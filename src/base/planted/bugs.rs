@@ -1,4 +1,4 @@
-//! The list of planted bugs. Their names are released, since plans and command lines have them.
+//! The list of planted bugs. Their names must stay stable, since saved plans and command lines refer to them.
 
 macro_rules! bugs {
     ($($(#[$doc:meta])* $bug:ident = $name:literal,)*) => {
@@ -10,7 +10,7 @@ macro_rules! bugs {
             /// All bugs.
             pub const ALL: &[Bug] = &[$(Bug::$bug,)*];
 
-            /// Its name on the command line.
+            /// Returns the bug's name, as used on the command line.
             pub fn name(self) -> &'static str {
                 match self { $(Bug::$bug => $name,)* }
             }
@@ -19,554 +19,565 @@ macro_rules! bugs {
 }
 
 bugs! {
-    /// A commit returns before its sync.
+    /// An engine commit returns without syncing the WAL.
     SkipSync = "skip-sync",
-    /// A shard keeps no results for the retry of a transaction.
+    /// A shard does not store a transaction's result, so it cannot replay it to a retry.
     ForgetResults = "forget-results",
-    /// The Rust client counts the TTL of a lock from the answer, instead of from the first try.
+    /// The Rust client measures a lock's TTL from the response instead of from the first attempt.
     LockFromAnswer = "lock-from-answer",
-    /// The Rust client takes a lock for held after its TTL.
+    /// The Rust client considers a lock held after its TTL has expired.
     OverstayLock = "overstay-lock",
-    /// The journal is not synced, and the engine reports that it is.
+    /// The engine reports the WAL as synced without syncing it.
     PretendSync = "pretend-sync",
-    /// A write is answered when it is proposed.
+    /// A write is acknowledged when it is proposed, before it is committed.
     AcknowledgeBeforeCommit = "acknowledge-before-commit",
-    /// A leader answers reads without asking a majority whether it still leads.
+    /// A leader serves reads without confirming its leadership with a quorum.
     ReadWithoutQuorum = "read-without-quorum",
-    /// A node that starts lets every client in, until Prophet sends it the users.
+    /// A starting node admits every client until it has received the user list from Prophet.
     ForgetUsers = "forget-users",
-    /// Prophet admits a new node to a cluster that has users, although it does not trust the network.
+    /// Prophet admits any new node to a cluster that has users, although the network is not trusted.
     AdmitAnyNode = "admit-any-node",
-    /// A follower answers reads without asking its leader for a read index.
+    /// A follower serves reads without requesting a read index from its leader.
     ReadWithoutLeader = "read-without-leader",
-    /// Term and vote are not written.
+    /// A replica does not persist its term and vote.
     ForgetVote = "forget-vote",
-    /// After a restart the last entry is applied again.
+    /// A replica applies its last applied entry again after a restart.
     ApplyTwice = "apply-twice-after-restart",
-    /// The router repeats a write whose outcome is unknown.
+    /// The router retries a non-idempotent write whose outcome is unknown.
     RetryUnknown = "retry-unknown-write",
-    /// A store proposes every copy of a duplicated request.
+    /// A store proposes every copy of a request that the network duplicated.
     ProposeDuplicate = "propose-doubled-envelope",
-    /// A node with an empty folder founds a cluster although a running one called it.
+    /// A node with an empty data directory bootstraps a new cluster although a running cluster has contacted it.
     FoundTwice = "found-second-cluster",
-    /// The first of the peers founds a cluster although another one has not answered.
+    /// The first node in `peers` bootstraps a cluster although another peer has not responded.
     FoundOnSilence = "found-on-silence",
-    /// A node with `peers` takes writes before its new cluster is replicated.
+    /// A node with `peers` accepts writes before its new cluster is replicated.
     WriteUnreplicated = "write-before-replication",
-    /// A node with `hold-upgrade` reports its new build.
+    /// A node reports its new build although `hold-upgrade` is set.
     IgnoreHold = "ignore-held-upgrade",
     /// An incremental backup does not record the keys that were deleted.
     OmitDeletions = "increment-without-deletions",
-    /// A node with an old copy of its data folder takes part.
+    /// A node that runs on a stale copy of its data directory is admitted to the cluster.
     TrustCopies = "trust-old-copies",
-    /// A node takes the messages of a restarted one without proof that its folder continues the last one.
+    /// A node accepts messages from a restarted peer without proof that the peer's data directory is not a stale copy.
     AdmitUnproven = "admit-unproven-folder",
-    /// A node takes messages, and older users, from a store that it knows as gone.
+    /// A node accepts messages, and an outdated user list, from a store that it knows was removed from the cluster.
     ListenToGivenUp = "listen-to-given-up",
-    /// A node rounds the versions of other folders down before it saves them.
+    /// A node rounds down the data directory versions of its peers before it persists them.
     RoundSavedVersions = "round-saved-versions",
-    /// A follower goes on, and answers reads, although its leader has other entries than it has committed.
+    /// A follower keeps running and serving reads although its committed entries conflict with its leader's log.
     IgnoreForkedLog = "ignore-forked-log",
-    /// A restore destroys a replica once the shard that absorbed it serves, with the last log of keys that were split
-    /// off before.
+    /// A restore destroys a merged shard's replica as soon as the absorbing shard serves, although it has the last log
+    /// for keys that were split off earlier.
     RestoreAbsorberFirst = "restore-absorber-first",
-    /// The shards of a restore regain their replicas only up to `low-space-ratio`.
+    /// After a restore, shards regain their replicas only on stores that are within `low-space-ratio`.
     RestoreOneReplica = "restore-one-replica",
-    /// A removed replica takes all its rows along, also those of a shard that it never split off.
+    /// A removed replica deletes all of its rows, including those of a split that it never applied.
     RemoveUnprovenKeys = "remove-unproven-keys",
-    /// A follower that has missed a split keeps its rows from a recovery, since it knows its leader.
+    /// A follower that missed a split does not offer its rows to a recovery, because it still has a leader.
     IgnoreFollowerBehind = "ignore-follower-behind",
-    /// A replica that skips a split by a snapshot sweeps the rows of the other half after a while.
+    /// A replica that skips a split by installing a snapshot eventually deletes the rows of the other half.
     SweepSkippedHalf = "sweep-skipped-half",
-    /// A member of Prophet that lost its data folder gets its old replica id again.
+    /// A Prophet member that lost its data directory rejoins under its old replica id.
     ReviveMember = "revive-lost-member",
-    /// Commands are applied whatever their epoch.
+    /// A shard applies commands without checking their epoch.
     DropEpochCheck = "drop-epoch-check",
-    /// A read is answered although the key belongs to another shard by now. Neither the admission nor the view checks
-    /// it.
+    /// A read is served although its key has moved to another shard. The range is checked neither when the request is
+    /// accepted nor when the row is read.
     DropRangeCheck = "drop-range-check-of-reads",
-    /// A report that a replica was removed is believed whatever its epoch and replica id.
+    /// A replica obeys a removal notice without checking its epoch and replica id.
     HonourAnyDestroy = "honour-any-destroy",
-    /// A replica of a shard that Prophet does not know destroys itself.
+    /// A replica destroys itself if Prophet does not know its shard.
     ObeyUnknown = "obey-unknown-as-destroy",
-    /// A removed replica still answers reads.
+    /// A removed replica still serves reads.
     ReadAfterRemoval = "read-after-removal",
-    /// A snapshot is installed with the index before its own.
+    /// A raft snapshot is labelled with an index one below the applied index of its data.
     SnapshotIndex = "snapshot-without-applied-index",
-    /// The vote of a replica that waited for its split is forgotten. A candidate creates that replica early.
+    /// A vote request creates a replica before its split is applied, and applying the split then erases its vote.
     LoseVoteOnSplit = "lose-vote-on-split",
-    /// Prophet's leader gives ids that an earlier leader may have given.
+    /// Prophet's leader allocates ids that an earlier leader may already have allocated.
     GiveIdTwice = "give-id-twice",
-    /// A removed learner is not notified of its removal, and does not ask.
+    /// A removed learner is not notified of its removal, and never asks Prophet whether it is still a member.
     LingeringLearner = "lingering-learner",
-    /// Prophet takes a store's last saved heartbeat for the time since which it is silent.
+    /// A new Prophet leader marks a store as down based on its last persisted heartbeat.
     DownFromSaved = "down-from-saved-heartbeats",
-    /// The applied index is on disk one batch before the data, as in etcd 3.5.
+    /// The applied index is persisted one batch before the data that it covers, as in etcd 3.5.
     AppliedAhead = "applied-index-before-its-data",
-    /// A destroyed replica is created again under its old id, without its votes, as in RethinkDB when a table was
+    /// A destroyed replica is recreated under its old id without its votes, as in RethinkDB when a table was
     /// reconfigured.
     ComeBack = "removed-replica-comes-back",
-    /// The end of a sweep is not written. After a restart the range is swept again, and may belong to a new replica by
-    /// then, as in TiKV.
+    /// The completion of a range's garbage collection is not persisted. After a restart the range is deleted again,
+    /// although it may belong to a new replica by then, as in TiKV.
     OverlappedDestroy = "destroy-over-a-new-replica",
-    /// An order of Prophet is followed whatever `conf_ver` it names.
+    /// A store executes an order from Prophet without checking its `conf_ver`.
     ObeyStale = "stale-operator-obeyed",
-    /// raft counts a new learner as a voter, although it has no data.
+    /// Raft counts a new learner as a voter, although it has no data.
     PhantomVoter = "phantom-voter",
-    /// The read index of a shard counts for the half that was split off, as long as the reader knows of no other split.
+    /// A read with the epoch from just before a split uses the parent shard's read index for keys that were split off.
     ReadAcrossSplit = "read-index-kept-across-split",
-    /// Every replica whose parent leads takes the first term of a new shard, not only the proposer's.
+    /// Every leader that applies a split takes the new shard's first term, not only the one that proposed the split.
     ManyFirstLeaders = "inherit-without-proposing",
-    /// A snapshot leaves old rows where it has no new ones.
+    /// Installing a raft snapshot keeps the old rows that the snapshot does not overwrite.
     KeepOldRows = "snapshot-over-old-rows",
-    /// The router's pause depends on the order of a hash set, whose keys the thread drew before the run. (Within a run
-    /// madsim answers `getrandom`.)
+    /// The router's retry delay depends on the iteration order of a hash set that was seeded before the simulation.
+    /// (During a simulation, madsim intercepts `getrandom`.)
     LeakHashOrder = "leak-hash-order",
-    /// The router's pause depends on a counter of the whole process.
+    /// The router's retry delay depends on a process-wide counter, which breaks determinism.
     LeakCounter = "leak-global-counter",
-    /// The router's pause depends on the host's clock, read before the run. (Within a run madsim answers
-    /// `clock_gettime`.)
+    /// The router's retry delay depends on the host's clock, read before the simulation. (During a simulation, madsim
+    /// intercepts `clock_gettime`.)
     LeakClock = "leak-real-clock",
-    /// The row of a replica keeps the term of its old truncation point after a snapshot, and a restart reads it.
+    /// After installing a snapshot, a replica persists the term of its old log truncation point, and reloads it on
+    /// restart.
     ForgetSnapshotTerm = "forget-snapshot-term",
-    /// A new leader asks for a read index before its term's first commit. raft-rs drops that.
+    /// A new leader requests a read index before it has committed an entry in its term. raft-rs drops such a request.
     AskTooSoon = "read-index-before-first-commit",
-    /// A change of the split key itself counts for the left half.
+    /// A write to the split key itself is counted in the stats of the left half.
     CountSplitKey = "count-split-key-left",
-    /// A scan ends at a shard without matching rows, although the next one may have some.
+    /// A scan stops at a shard without matching rows, although the next shard may have some.
     EndAtEmptyPage = "scan-ends-at-empty-page",
-    /// The keys of an abandoned snapshot stay reserved.
+    /// The key range reserved for an incoming snapshot stays reserved after the snapshot is aborted.
     KeepReservation = "keep-reserved-keys",
-    /// A store learns of free disk space from its own commits only.
+    /// A store polls its free disk space only once, and afterwards learns of changes only from its own commits.
     CheckSpaceOnce = "check-space-once",
-    /// The engine reads an empty value in the journal as a removed row.
+    /// WAL replay treats an empty value as a deletion.
     ReplayEmptyAsRemoved = "replay-empty-as-removed",
-    /// A router that found no new route never ends that search, and begins no other.
+    /// A route refresh that finds no new route never completes, which blocks all later refreshes.
     RefreshForEver = "refresh-for-ever",
-    /// Prophet's leader counts a removed replica for the store that it left.
+    /// Prophet's leader keeps counting a removed replica towards the load of its former store.
     WeighTheGone = "weigh-removed-replicas",
-    /// A node sends requests that its cluster does not know yet.
+    /// A node sends requests that the cluster version does not allow yet.
     UseVersionEarly = "use-version-early",
-    /// A flush leaves out the rows that were removed.
+    /// A flush does not apply deletions.
     FlushNoRemovals = "flush-without-removals",
-    /// The first part of a flush says that all of it is written.
+    /// The first part of a multi-part flush marks the whole flush as complete.
     MarkTooSoon = "mark-before-the-rows",
-    /// A flush begins before the journal is synced.
+    /// A flush starts before the WAL is synced.
     FlushTooSoon = "flush-before-sync",
-    /// A segment of the journal is used again before its batches are in redb.
+    /// A WAL segment is reused before its batches have been flushed to redb.
     ReuseSegment = "reuse-segment-before-flush",
-    /// A start does not write the records again whose sync may have failed.
+    /// On startup, the engine does not rewrite the WAL records whose sync may have failed.
     TrustPageCache = "trust-page-cache",
-    /// A request that was refused for too many in flight counts as one in flight for ever.
+    /// A request that is rejected by the in-flight limit is counted as in flight forever.
     CountRefused = "count-refused-requests",
-    /// The later pages of an export come from the newest view.
+    /// The later pages of an export are read from the newest view instead of the pinned one.
     ExportFromNewest = "export-from-newest",
-    /// A node judges the condition of a write by a read of its own, and then writes without a condition.
+    /// A node evaluates a write's condition with a separate read, and then writes unconditionally.
     JudgeTooSoon = "judge-before-proposal",
-    /// The right half of a split counts its writes anew.
+    /// The right half of a split restarts its revision from zero.
     LoseRevision = "lose-revision-on-split",
-    /// A new leader takes its own clock for the time of the shard.
+    /// A new leader uses its node's clock as the shard's time.
     OwnTime = "time-of-the-node",
-    /// TTLs do not run while all replicas of a shard are down.
+    /// TTLs do not count down while all replicas of a shard are stopped.
     IgnoreStops = "ttls-ignore-stops",
-    /// TTLs do not run while a process is frozen.
+    /// TTLs do not count down while a process is frozen.
     IgnoreStalls = "ttls-ignore-stalls",
-    /// The time for which a request waits is added to its absolute expiry.
+    /// A write's absolute expiry is pushed back by the time that the request spent waiting.
     IgnoreWaits = "ttls-ignore-waits",
-    /// A restarted leader measures its downtime by the fastest wall clock, and not by a majority.
+    /// A restarted leader measures its downtime by the fastest wall clock instead of by a majority.
     TrustFastestWallClock = "trust-fastest-wall-clock",
-    /// A shard forgets write ids during an outage.
+    /// A shard counts an outage towards the retention of write ids, and so forgets them too early.
     OutageAgesIds = "outage-ages-ids",
-    /// The removal of a key whose TTL was over removes a newer value too.
+    /// Expiring a key also deletes a newer value that was written in the meantime.
     ExpireNewer = "expire-newer-value",
-    /// A copy of a write changes the key again.
+    /// A retried write is not deduplicated, and is applied again.
     ForgetWriteIds = "forget-write-ids",
-    /// A changed request with the same `Idempotency-Key` counts as a new write.
+    /// A different request that reuses an `Idempotency-Key` is accepted as a new write.
     AcceptChangedRetry = "accept-changed-retry",
-    /// A deleted key does not remember its writes.
+    /// Deleting a key discards the write ids that deduplicate its retries.
     ForgetIdsOfDeleted = "forget-write-ids-on-delete",
-    /// The followers of a killed leader wait for their election time-out.
+    /// The followers of a killed leader wait for their election timeout instead of failing over immediately.
     IgnoreGone = "no-fast-failover",
-    /// A node that stops keeps its leaderships.
+    /// A node shuts down without transferring its leaderships.
     KeepLeaderships = "stop-without-hand-over",
-    /// A store panics over each scan.
+    /// A store panics on every scan.
     PanicOverScan = "panic-over-scan",
-    /// A follower answers reads while a snapshot replaces its rows.
+    /// A follower serves reads while a snapshot is replacing its rows.
     ReadDuringInstall = "read-during-install",
-    /// A follower answers only the local reads of the etcd layer while a snapshot replaces its rows.
+    /// A follower serves the etcd layer's local reads, but no others, while a snapshot is replacing its rows.
     ReadLocallyDuringInstall = "read-locally-during-install",
-    /// A leader starts the round for a follower's read under the follower's own context, also for a duplicate.
+    /// A leader starts a ReadIndex round with the follower's own context, even for a duplicated request.
     ReuseReadContext = "reuse-read-context",
-    /// The member of Prophet that goes on alone takes over nothing that the other nodes know.
+    /// A Prophet member that continues alone after losing its quorum ignores the metadata known to the other nodes.
     RecoverAlone = "recover-from-own-knowledge",
-    /// The preview of a recovery goes by the routes of the node that is asked.
+    /// The preview of a recovery uses only the routes of the node that received the request.
     PreviewAlone = "preview-from-own-routes",
-    /// A store carries out a recovery with the keys of a shard whose leader it hears.
+    /// A store executes a recovery over the keys of a shard that still has a reachable leader.
     TakeLivingKeys = "recover-over-a-living-shard",
-    /// A backup leaves out the TTLs of keys.
+    /// A backup omits the TTLs of keys.
     BackUpNoLifetimes = "back-up-without-ttls",
-    /// A restore gives each key the TTL that it had left in the backup, however old that is.
+    /// A restore gives each key the TTL that it had at backup time, ignoring the backup's age.
     RestoreIgnoresStamp = "restore-ignores-stamp",
-    /// A restore ages the unchanged keys of a point by the wall clock of the machine that has made it.
+    /// A restore ages the unchanged keys of a restore point by the wall clock of the machine that created the point.
     AgePointsByWallClock = "age-points-by-wall-clock",
-    /// A restore sends text as JSON, whose escapes make a valid value longer than a body may be.
+    /// A restore sends text values as JSON, whose escapes can push a valid value over the request body limit.
     RestoreAsJson = "restore-as-json",
-    /// A turn that changes term or vote, and appends no entry, is committed without a sync.
+    /// A change of term or vote is written without a sync, unless entries are appended in the same batch.
     VoteWithoutSync = "vote-without-sync",
-    /// A read on a follower joins the ReadIndex that is under way, instead of waiting for the next one.
+    /// A follower read joins the ReadIndex round that is already in flight instead of waiting for the next one.
     JoinReadIndex = "join-read-index-under-way",
-    /// A replica that was absent once when its group went quiet counts as absent whenever the group is quiet.
+    /// A replica that was once unreachable when its group quiesced is treated as unreachable whenever the group
+    /// quiesces.
     StayAbsent = "stay-absent-when-quiet",
-    /// The leader of a split does not subtract the changes between the preparation and the view that it counts.
+    /// When computing the stats for a split, the leader does not subtract the writes made between the preparation and
+    /// its scan.
     CountChangesTwice = "count-split-changes-twice",
-    /// An installation does not write down that the old rows are gone, so a restart removes the new ones too.
+    /// A snapshot installation does not persist that the old rows are deleted, so a restart deletes the new rows too.
     ClearAgain = "clear-again-after-restart",
-    /// A destroyed replica leaves its hard state to the next replica of its shard on this store.
+    /// A destroyed replica leaves its hard state behind for the next replica of the same shard on that store.
     LeaveHardState = "leave-hard-state-behind",
-    /// The flush that a start takes up again gets the mark of the whole journal, not that of its own segment.
+    /// A flush that is resumed after a restart is marked as covering the whole WAL instead of only its own segment.
     ResumeWithLastMark = "resume-flush-with-last-mark",
-    /// Only the router's last try decides whether a write that it has repeated may have happened.
+    /// The router reports the outcome of a retried write from the last attempt alone, although an earlier one may have
+    /// succeeded.
     ForgetUnsureTry = "forget-unsure-try",
-    /// A scan that has found rows and goes on in the next shard forgets the end of its range.
+    /// A scan that has found rows ignores the end of its range when it continues in the next shard.
     ScanPastEnd = "scan-past-its-end",
-    /// A shard that has lost its majority counts its versions on from those of the replica that is left.
+    /// A shard recovered from quorum loss continues from the surviving replica's revision, and so reuses key versions.
     ReuseVersions = "reuse-versions-after-recovery",
-    /// A new leader looks for keys with a TTL before it has applied the entries of earlier leaders.
+    /// A new leader scans for keys with a TTL before it has applied the entries of earlier leaders.
     WalkTooSoon = "walk-before-own-term",
-    /// An export whose view is gone goes on in a new view, instead of being refused.
+    /// An export whose pinned view is lost continues in a new view instead of failing.
     ResumeLostExport = "resume-lost-export",
-    /// The commands of a pipeline keep their order only within each shard, whatever the setting is.
+    /// Pipelined Redis commands are ordered only within each shard, regardless of the setting.
     OvertakeInPipeline = "overtake-in-pipeline",
-    /// A pipeline reads the keys of several shards only once.
+    /// A Redis pipeline reads keys on several shards without the second read that verifies their consistency.
     PipelineReadsOnce = "pipeline-reads-once",
-    /// `TIME` in a script shows the wall clock of the node that runs it.
+    /// `TIME` in a Redis script returns the wall clock of the node that runs the script.
     ScriptTimeOfNode = "script-time-of-node",
-    /// A Redis connection keeps the rights that its user had at `AUTH`.
+    /// A Redis connection keeps the permissions that its user had at the time of `AUTH`.
     KeepLogin = "keep-rights-of-login",
-    /// Prophet expects a store's heartbeats at the interval of the present settings, not at the one it promised.
+    /// Prophet expects a store's heartbeats at the currently configured interval instead of the one that the store
+    /// reported.
     IgnorePromise = "ignore-promised-heartbeat",
-    /// A connection that a name has led to the wrong node is kept.
+    /// A node keeps a connection open although its host name resolved to the wrong node.
     KeepWrongPeer = "keep-wrong-peer",
-    /// Each connect waits for a look-up of its own, which ends when the connect is given up.
+    /// Each connection attempt runs its own DNS lookup, which is cancelled when the attempt times out.
     WaitForSlowName = "wait-for-slow-name",
-    /// No request goes through a third node.
+    /// Requests to an unreachable node are never relayed through a third node.
     NeverForward = "never-forward",
-    /// A follower acknowledges entries that are staged and not synced.
+    /// A follower acknowledges entries that it has not synced yet.
     AcknowledgeBeforeSync = "acknowledge-before-sync",
-    /// A leader counts itself for entries that are staged and not synced.
+    /// A leader counts itself towards the quorum for entries that it has not synced yet.
     CountOwnBeforeSync = "count-own-before-sync",
-    /// A sync counts for the batches that were staged while it ran.
+    /// Batches that were staged while a sync was running are considered durable when that sync completes.
     SyncCoversLater = "sync-covers-later",
-    /// A follower confirms the reads of a leader of another term.
+    /// A follower confirms reads for a leader of a different term.
     AgreeInAnyTerm = "agree-in-any-term",
-    /// A leader takes itself and the follower that asks for a majority, however many voters there are.
+    /// A leader treats itself and the requesting follower as a quorum, regardless of the number of voters.
     AskerIsMajority = "asker-is-majority",
-    /// A leader confirms reads directly before it has committed an entry of its term.
+    /// A leader confirms reads on the direct path before it has committed an entry in its term.
     ConfirmTooSoon = "confirm-too-soon",
-    /// The answer to a direct round confirms the reads of the last one.
+    /// The response to an earlier round of read confirmation also confirms the reads of the latest round.
     ConfirmLaterReads = "confirm-later-reads",
-    /// redb gets the places of long values that are not synced.
+    /// A flush writes value log pointers to redb without syncing the values first.
     PlaceBeforeValue = "place-before-value",
-    /// The collector of garbage writes a value again that the same flush replaces.
+    /// Value log garbage collection rewrites a value that the same flush replaces.
     CollectReplaced = "collect-replaced",
-    /// A row in the journal quotes an entry of the segment before.
+    /// A row in the WAL references a raft entry in the previous WAL segment.
     QuoteOtherSegment = "quote-other-segment",
-    /// The removal of a row is dropped with its last change, though redb has an older one.
+    /// The memtable cancels a deletion against the row's last change, although redb still has an older version of the
+    /// row.
     ForgetRemoval = "forget-removal",
-    /// A row still counts as unknown to redb after a start, though an interrupted flush may have written it.
+    /// After a restart, a row is assumed to be absent from redb, although an interrupted flush may have written it.
     NewAfterStart = "new-after-start",
-    /// The runs of earlier flushes are removed while their rows are deferred.
+    /// The runs written by earlier flushes are deleted while their deferred rows have not been moved into the tree.
     ForgetRuns = "forget-runs",
-    /// An extent is freed while only deferred rows have places in it.
+    /// A value log extent is freed while deferred rows still point into it.
     FreeDeferred = "free-deferred",
-    /// The space of an extent returns to the disk while a view can read it.
+    /// The space of a value log extent is released while an open view can still read it.
     ReleaseUnderView = "release-under-view",
-    /// A copy of redb's file lacks what flushes write meanwhile.
+    /// A rewrite of the redb file misses the rows that are flushed while it runs.
     RewriteWithoutFlushes = "rewrite-without-flushes",
-    /// A plain write changes a locked key.
+    /// A non-transactional write modifies a locked key.
     WriteOverHold = "write-over-hold",
-    /// A transaction of one shard reads and changes locked keys.
+    /// A single-shard transaction reads and modifies keys that another transaction has locked.
     RunOverHold = "run-over-hold",
-    /// A locked key expires.
+    /// A key expires while a transaction has it locked.
     ExpireHeld = "expire-held",
-    /// A transaction locks only the keys that it may write.
+    /// A transaction does not lock the keys that it only reads.
     SkipReadHolds = "skip-read-holds",
-    /// A get or a scan does not wait for a lock whose owner may write.
+    /// A get or scan does not wait for a lock whose transaction may write the key.
     ReadPastHold = "read-past-hold",
-    /// A follower answers the get of a locked key.
+    /// A follower serves a get of a locked key.
     FollowerReadsPastHold = "follower-reads-past-hold",
     /// A transaction commits although its primary lock is gone.
     DecideWithoutAnchor = "decide-without-anchor",
-    /// An aborted transaction gets a new primary lock.
+    /// An aborted transaction can acquire its primary lock again.
     IgnoreFence = "ignore-fence",
     /// The right half of a split forgets which transactions were aborted.
     SplitLosesFence = "split-loses-fence",
-    /// The primary lock of a committed transaction is released before its writes are settled.
+    /// A committed transaction's primary lock is released before its writes are applied on the other shards.
     AnchorFirst = "anchor-first",
-    /// A write is settled over a lock that has reserved another version.
+    /// A committed write is applied over a lock that reserved a different version.
     SettleAnyVersion = "settle-any-version",
-    /// A coordinator releases its keys although its decision got no answer.
+    /// A coordinator releases its locks although the outcome of its commit request is unknown.
     ReleaseUndecided = "release-undecided",
-    /// A decision that is sent again and finds no primary lock is said not to have happened.
+    /// A retried commit request that finds no primary lock is reported as aborted, although the first attempt may have
+    /// committed.
     ResentDecisionAborts = "resent-decision-aborts",
-    /// A transaction that only reads asks each shard once.
+    /// A read-only transaction reads each shard only once, without verifying that the reads were consistent.
     ReadOnce = "read-once",
-    /// A transaction that only reads ignores locks whose owners may write.
+    /// A read-only transaction ignores locks whose transactions may write.
     LookPastHold = "look-past-hold",
-    /// A key that came and went counts as unchanged.
+    /// A key that was created and deleted again between two reads is considered unchanged.
     IgnoreRemovals = "ignore-removals",
-    /// After a conflict a transaction tries all keys at once again.
+    /// After a conflict, a transaction again tries to lock all keys in parallel instead of waiting for them in order.
     SecondTryNoWait = "second-try-no-wait",
-    /// After a conflict some transactions wait for their shards in descending order.
+    /// After a conflict, some transactions lock their shards in descending order, which can deadlock.
     HoldOutOfOrder = "hold-out-of-order",
-    /// A transaction is aborted although its coordinator works on it.
+    /// A transaction is aborted by lock resolution although its coordinator is still working on it.
     ResolveWorking = "resolve-working",
-    /// A new leader does not look for the locks that were taken under earlier leaders.
+    /// A new leader does not scan for the locks that were acquired under earlier leaders.
     MissOldHolds = "miss-old-holds",
-    /// A cut counts a store whose pause began after another one had ended.
+    /// A consistent snapshot includes a store that paused writes only after another store had resumed them.
     CountLatePause = "count-late-pause",
-    /// A cut takes a shard whose log has changed since the view.
+    /// A consistent snapshot includes a shard whose raft log has changed since its view was taken.
     CutChangedLog = "cut-changed-log",
-    /// A cut takes the view of a leader that no majority has confirmed.
+    /// A consistent snapshot uses a leader's view without confirming the leadership with a quorum.
     CutUnconfirmed = "cut-unconfirmed",
-    /// A cut lacks the committed writes that only a primary lock has.
+    /// A consistent snapshot omits committed writes that so far are recorded only in a primary lock.
     CutIgnoresAnchor = "cut-ignores-anchor",
-    /// A page of a cut is read from the newest view.
+    /// A page of a consistent snapshot is read from the newest view instead of the pinned one.
     CutFromNewest = "cut-from-newest",
-    /// A scan joins the pages that it has read at different times, and checks none of them.
+    /// A scan combines pages that were read at different times without validating them.
     JoinUnchecked = "scan-joins-unchecked-parts",
-    /// The check of a scan's part looks for changes, and not for locks.
+    /// The validation of a scanned range checks for changes, but not for locks.
     CheckIgnoresLocks = "scan-check-ignores-locks",
-    /// A shard is frozen although its rows have changed since they were measured.
+    /// A shard is frozen for a merge although its rows have changed since they were measured.
     FreezeAnyRows = "freeze-any-rows",
-    /// A frozen shard takes writes.
+    /// A shard that is frozen for a merge accepts writes.
     FrozenWrites = "frozen-writes",
-    /// A frozen shard answers reads, and is a piece of a cut.
+    /// A shard that is frozen for a merge serves reads, and takes part in consistent snapshots.
     FrozenReads = "frozen-reads",
-    /// A frozen shard absorbs its right neighbour.
+    /// A shard that is frozen for a merge absorbs its right neighbour.
     FrozenAbsorbs = "frozen-absorbs",
-    /// A shard absorbs a shard again that it has absorbed, after a split at the same key.
+    /// A shard that was split again at the same key absorbs an already merged shard a second time.
     IgnoreNext = "ignore-next",
-    /// A split leaves the old shard with its former right neighbour.
+    /// After a split, the left shard still records its former right neighbour.
     SplitKeepsNext = "split-keeps-next",
-    /// A merge leaves the grown shard with its former right neighbour.
+    /// After a merge, the surviving shard still records the absorbed shard as its right neighbour.
     MergeKeepsNext = "merge-keeps-next",
-    /// The version after a merge exceeds only that of the left shard.
+    /// The epoch version after a merge exceeds only that of the left shard, not that of the right.
     MergeLowVersion = "merge-low-version",
-    /// A merge goes on with the revision of the left shard.
+    /// A merge keeps the left shard's revision, even if the right shard's is higher.
     MergeLosesRevision = "merge-loses-revision",
-    /// A merge goes on with the fence of the left shard.
+    /// A merge forgets which transactions the right shard had aborted.
     MergeLosesFence = "merge-loses-fence",
-    /// A merge leaves expiries in the time of the shard that has ended.
+    /// A merge does not convert the absorbed keys' expiry times to the surviving shard's clock.
     MergeKeepsExpiries = "merge-keeps-expiries",
-    /// A merge counts from the last time in the log, and not from that of the leader.
+    /// A merge converts expiry times using the last time in the log instead of the leader's current time.
     AbsorbWithoutTime = "absorb-without-time",
-    /// A merge is applied while its keys have another owner on the store.
+    /// A merge is applied while another replica on the store still owns the absorbed keys.
     AbsorbOverOwners = "absorb-over-owners",
-    /// A merge waits for others to remove the old owners of its keys.
+    /// A merge waits for the stale local replicas of the absorbed keys to be removed, instead of destroying them.
     LeaveOldOwners = "leave-old-owners",
-    /// A merge destroys a newer owner of its keys.
+    /// A merge destroys a local replica that owns the absorbed keys at a newer epoch.
     EvictNewer = "evict-newer",
-    /// A merge that has no effect destroys the owners of its keys.
+    /// A merge command that has no effect still destroys the local replicas that own its keys.
     VoidAbsorbEvicts = "void-absorb-evicts",
-    /// A shard is split before all members have applied its merge.
+    /// A shard is split before all of its replicas have applied its last merge.
     SplitWhileGrown = "split-while-grown",
-    /// A merge is confirmed when most members have applied it.
+    /// A merge is confirmed once a majority of the replicas has applied it, instead of all of them.
     ConfirmByMajority = "confirm-by-majority",
-    /// The confirmation of a merge counts for a later one.
+    /// The confirmation of one merge is accepted for a later merge.
     ConfirmAnyVersion = "confirm-any-version",
-    /// Prophet merges shards across a boundary that an administrator has made.
+    /// Prophet merges shards across a boundary that an administrator created.
     MergePinned = "merge-pinned",
-    /// Prophet merges a shard that is busy.
+    /// Prophet merges a shard that is under load.
     MergeBusy = "merge-busy",
-    /// Prophet drops a shard that overlaps a newer one, wherever it begins.
+    /// Prophet drops every shard that overlaps a newer one, even if the newer one does not contain its start key.
     DropOverlapped = "drop-overlapped",
-    /// Prophet drops a shard whose first key is in an older one.
+    /// Prophet drops a shard whose start key lies within an older shard.
     DropAnyVersion = "drop-any-version",
-    /// Prophet does not answer the replicas of a shard that it has dropped.
+    /// Prophet does not tell the replicas of a merged shard that the shard no longer exists.
     ForgetDropped = "forget-dropped",
-    /// The deletion of a range passes a locked key.
+    /// A range deletion does not stop at a locked key.
     DeleteHeld = "delete-held",
-    /// A read finds a value of a deleted range that is not swept yet.
+    /// A read returns a value from a deleted range that has not been swept yet.
     ReadDeleted = "read-deleted",
-    /// A command finds a value of a deleted range that is not swept yet.
+    /// A write sees the old value in a deleted range that has not been swept yet.
     WriteOverDeleted = "write-over-deleted",
-    /// A value that was written after the deletion of its range is deleted too.
+    /// A range deletion also removes values that were written after it.
     SweepNewer = "sweep-newer",
-    /// The new shard of a split forgets the deleted ranges.
+    /// The new shard of a split does not inherit the pending range deletions.
     SplitLosesDeleted = "split-loses-deleted",
-    /// A replica that starts takes its empty history for complete.
+    /// A restarted replica treats its empty watch history as complete.
     OpenWithoutFloor = "open-without-floor",
-    /// A replica keeps its history over a snapshot.
+    /// A replica keeps its watch history after installing a snapshot, despite the gap.
     SnapshotKeepsFloor = "snapshot-keeps-floor",
-    /// A history that drops its oldest changes still counts as complete.
+    /// A watch history is still treated as complete after its oldest changes are evicted.
     TrimKeepsFloor = "trim-keeps-floor",
-    /// The new shard of a split gets the floor, but not the changes.
+    /// The new shard of a split inherits the start revision of the watch history, but not its changes.
     SplitLosesHistory = "split-loses-history",
-    /// A history counts as complete for the keys that a merge has brought.
+    /// After a merge, the watch history is treated as complete for the absorbed keys.
     MergeWithoutFloor = "merge-without-floor",
-    /// A merge raises the floor of the left shard's own keys.
+    /// A merge invalidates the watch history of the left shard's own keys.
     MergeRaisesFloors = "merge-raises-floors",
-    /// A replica answers a poll for keys that it does not have.
+    /// A replica responds to a watch poll for keys outside its range.
     PollBeyondRange = "poll-beyond-range",
-    /// A page of a list names a later revision than that of its view.
+    /// A page of a watch's initial listing reports a later revision than the one at which it was read.
     ListAhead = "list-ahead",
-    /// An expiry is no event.
+    /// A key's expiry produces no watch event.
     SilentExpiry = "silent-expiry",
-    /// A watch takes the revision of a lagging replica.
+    /// A watch moves back to the revision of a lagging replica.
     SpanGoesBack = "span-goes-back",
-    /// A watch takes an answer for another position than its own.
+    /// A watch accepts changes that do not come after its current revision.
     TakeAnyAnswer = "take-any-answer",
-    /// A watch passes over lost changes without a `read-again`.
+    /// A watch skips compacted changes without sending a `read-again` event.
     SkipForgotten = "skip-forgotten",
-    /// A watch goes on after its user has lost the rights.
+    /// A watch continues after its user has lost the permission to read the keys.
     KeepStreamWithoutRights = "keep-stream-without-rights",
-    /// Rows stay deferred, however many extents they keep from being freed.
+    /// Deferred rows are not moved into the tree sooner, however many value log extents they keep from being freed.
     DeferForLong = "defer-for-long",
-    /// The sender of a snapshot hears nothing until its installation is over.
+    /// The receiver of a snapshot sends no progress responses until the installation is complete.
     InstallSilently = "install-silently",
-    /// The head of a row counts as a part of its value, if that is in the file of long values.
+    /// The shard stats count a row's header as part of its value if the row is in the value log.
     CountHeadOfLong = "count-head-of-long",
-    /// A start defers the rows again that earlier flushes have moved into the tree.
+    /// After a restart, rows that earlier flushes moved into the tree are treated as deferred again.
     ForgetSlices = "forget-slices",
-    /// A start takes a row for moved into the tree by a flush that came before the row.
+    /// After a restart, a deferred row is treated as moved into the tree by a flush that preceded the row.
     SliceCoversLater = "slice-covers-later",
-    /// A leader takes writes at any rate while its flush is late.
+    /// A leader does not throttle writes while its flush is falling behind.
     OutrunFlush = "outrun-flush",
-    /// A commit that overtakes a flush collects no garbage in its place.
+    /// A flush that a commit has to run itself skips value log garbage collection.
     CheckpointKeepsGarbage = "checkpoint-keeps-garbage",
-    /// A node finds damaged values, and leaves them so.
+    /// A node detects corrupt values but never repairs them.
     NeverRepair = "never-repair",
-    /// A node gives its damaged files up, whether or not the cluster can do without them.
+    /// A node quarantines its corrupt files without checking that the cluster can do without them.
     LeaveWithoutAsking = "leave-without-asking",
-    /// A replica keeps the changes of an entry that has met a damaged value, and applies the entry again.
+    /// A replica does not roll back a partly applied entry that hit a corrupt value, and then applies the entry again.
     KeepHalfAnEntry = "keep-half-an-entry",
-    /// Prophet takes no notice of the delays that stores report.
+    /// Prophet ignores the latencies that stores report.
     IgnoreSlowStores = "ignore-slow-stores",
-    /// A read that is late is given up for the next try.
+    /// The router abandons a slow read when it retries, instead of letting both attempts run.
     EndLateReads = "end-late-reads",
-    /// A router sends all costly requests on at once.
+    /// The router forwards all expensive requests immediately, without admission control.
     AdmitAll = "admit-all",
-    /// Appends leave as raft-rs makes them, without a window or an order.
+    /// Appends are sent as raft-rs produces them, without flow control or ordering.
     SendAllAppends = "send-all-appends",
-    /// A tool repeats its writes through other nodes without a client session.
+    /// A command-line tool retries its writes through other nodes without a client session to deduplicate them.
     RestoreWithoutSession = "restore-without-session",
-    /// A restored cluster hands out the versions of the backup's cluster again.
+    /// A restored cluster reuses key versions that the backed-up cluster has already assigned.
     RestoreRepeatsVersions = "restore-repeats-versions",
-    /// Prophet removes a voter without which the shard has no live majority.
+    /// Prophet removes a voter that the shard needs for a live quorum.
     RemoveNeededVoter = "remove-needed-voter",
-    /// Prophet removes a store without which a shard has no live majority.
+    /// Prophet removes a store that a shard needs for a live quorum.
     RemoveNeededStore = "remove-needed-store",
-    /// The successor of a drained store takes replicas again.
+    /// The store that replaces a draining store on the same node accepts replicas again.
     RefillEndsDrain = "refill-ends-drain",
-    /// A witness asks for a read index, and so applies entries.
+    /// A witness replica requests a read index, and applies entries in order to serve the read.
     WitnessServesReads = "witness-serves-reads",
-    /// A copy of a data folder calls the nodes of its original.
+    /// A node that runs on a copied data directory contacts the nodes of the original cluster.
     TalkToCopies = "talk-to-copies",
-    /// A node deletes the files that it set aside, although a recovery may have lost their writes.
+    /// A node deletes its quarantined files although a recovery may have lost writes that they contain.
     RemoveFilesAfterRecovery = "remove-files-after-recovery",
-    /// A node gives its files up at the first read error of a start.
+    /// A node treats the first I/O error at startup as corruption, and quarantines its files.
     ReadErrorIsDamage = "read-error-is-damage",
-    /// A node never checks its mark of a damaged file again.
+    /// A node never clears the corruption marker of a file, even if the file reads correctly again.
     KeepDamageMark = "keep-damage-mark",
-    /// A scrub counts a damaged block as repaired although the file was not rewritten.
+    /// A scrub reports a corrupt block as repaired although the file was not rewritten.
     VerifyPassesDamage = "verify-passes-damage",
-    /// Files that were set aside are taken back although their store has a successor.
+    /// Quarantined files are put back into use although another store has replaced theirs.
     TakeBackUnchecked = "take-back-unchecked",
-    /// A leader reveals a committed change of members before that is on its disk.
+    /// A leader announces that a membership change is committed before it has persisted that itself.
     AnnounceUnsavedChange = "announce-unsaved-change",
-    /// Entries that waited to be applied are applied after a snapshot that covers them.
+    /// Committed entries that were waiting to be applied are applied after a snapshot that already covers them.
     ApplyBehindSnapshot = "apply-behind-snapshot",
-    /// Only a leader's message creates a missing replica.
+    /// A vote request does not create a missing replica. Only a message from a leader does.
     CandidateCreatesNoVoter = "candidate-creates-no-voter",
-    /// A replica that applies a split goes on receiving a snapshot from before that split.
+    /// A replica that applies a split continues to receive a snapshot from before the split.
     KeepSnapshotOverSplit = "keep-snapshot-over-split",
-    /// A learner that remembers a leader does not report its data for a recovery.
+    /// A learner that still remembers a leader does not offer its data to a recovery.
     HideLearnerData = "hide-learner-data",
-    /// A retry through a node that knows no users yet counts as a write of another session.
+    /// A retry through a node that has not learned the user list yet is attributed to a different session.
     RetryAsOtherUser = "retry-as-other-user",
-    /// A replica that has met a damaged page applies entries again after a restart.
+    /// A replica that hit a corrupt page resumes applying entries after a restart, instead of becoming a witness.
     WitnessApplies = "witness-applies",
-    /// A repair does not look for a value in the entries that a replica has not applied.
+    /// A repair does not search a replica's unapplied entries for a copy of the corrupt value.
     MissCopyInLog = "miss-copy-in-log",
-    /// A full follower gives its last space to a snapshot that still has rows.
+    /// A follower with a full disk spends its last free space on a snapshot that is not nearly empty.
     SnapshotTakesLastSpace = "snapshot-takes-last-space",
-    /// A full disk keeps a quarter of its reserve for a flush, however few rows wait.
+    /// A store with a full disk keeps a quarter of its reserve for a flush, however small the flush would be.
     OverrateFlush = "overrate-flush",
-    /// The collector of garbage copies values into the space that later deletions need.
+    /// Value log garbage collection uses up the free space that later deletions need.
     CollectIntoLastSpace = "collect-into-last-space",
-    /// A store reports that it hears a new neighbour before any message has come.
+    /// A store reports a new peer store as reachable before it has received any message from it.
     TrustUntriedLink = "trust-untried-link",
-    /// The second look of a diagnosis leaves out the shards that the first has not seen.
+    /// The second poll of a health check omits the shards that the first poll did not see.
     LoseTroubleOnSplit = "lose-trouble-on-split",
-    /// A leader of Prophet refuses an unknown store without asking a majority whether it still leads.
+    /// Prophet's leader rejects an unknown store without confirming its leadership with a quorum.
     RefuseUnconfirmed = "refuse-unconfirmed",
-    /// A member of Prophet cannot answer a member that its own data lack.
+    /// A Prophet member cannot respond to a member that is missing from its own metadata.
     IgnoreUnknownMember = "ignore-unknown-member",
-    /// A new leader of Prophet on an avoided node hands back at once, also to a member that is to be removed.
+    /// A new Prophet leader on a node that should not lead transfers leadership back immediately, even to a member that
+    /// is about to be removed.
     HandBackAtOnce = "hand-back-at-once",
     /// Prophet promotes a learner whose store was removed.
     PromoteOnRemovedStore = "promote-on-removed-store",
-    /// A move removes a sound voter although another voter's store is down.
+    /// A replica move removes a healthy voter although another voter's store is down.
     RemoveSoundVoter = "remove-sound-voter",
-    /// A voter counts as live until its leader misses it, however long its store has been silent.
+    /// Prophet counts a voter as live until its leader reports it missing, however long its store has sent no
+    /// heartbeat.
     CountUnheardVoter = "count-unheard-voter",
-    /// An operator waits for a new replica that does not answer its leader.
+    /// An operator keeps waiting for a new replica that does not respond to its leader.
     WaitForSilentReplica = "wait-for-silent-replica",
-    /// An operator waits for a new replica whose store does not report.
+    /// An operator keeps waiting for a new replica whose store sends no heartbeats.
     WaitForSilentStore = "wait-for-silent-store",
-    /// The timeout of a registration does not grow.
+    /// The timeout for registering with Prophet does not grow after an attempt times out.
     FixedRegistrationTimeout = "fixed-registration-timeout",
-    /// A node learns the addresses of a later store only from Prophet.
+    /// A node learns the addresses of a new store only from Prophet, and never requests them from the store itself.
     AskNoAddresses = "ask-no-addresses",
-    /// A leader adds a replica on a store whose address is not on its own disk yet. Admission would stop a copy
-    /// that lacks the address, so it is off too.
+    /// A leader adds a replica on a store before it has persisted that store's address. The bug also disables fencing,
+    /// which would stop a copied data directory that lacks the address.
     SaveAddressesLate = "save-addresses-late",
-    /// The rows that an unfinished snapshot has written in place are not marked as garbage on the disk.
+    /// The rows that an unfinished snapshot has written to the data table are not marked as garbage on disk.
     KeepUnfinishedRows = "keep-unfinished-rows",
-    /// The answers of a batch are numbered in the order in which its parts end.
+    /// The responses in an HTTP batch are numbered in completion order instead of request order.
     NumberPartsByEnd = "number-parts-by-end",
-    /// A member of Prophet is removed while a new cluster waits for its members.
+    /// A Prophet member can be removed while a new cluster is still waiting for its members to join.
     RemoveMemberEarly = "remove-member-early",
-    /// A node proposes every copy of an administrator's duplicated command.
+    /// A node proposes every copy of an admin command that the network duplicated.
     ProposeCommandTwice = "propose-command-twice",
-    /// A node repeats an administrator's command whose outcome is unknown.
+    /// A node retries an admin command whose outcome is unknown.
     RepeatUnknownCommand = "repeat-unknown-command",
-    /// The removal of a destroyed replica's rows fails at a locked row whose value is damaged.
+    /// Deleting a destroyed replica's rows fails at a locked row whose value is corrupt.
     SweepNeedsValue = "sweep-needs-value",
-    /// A full follower takes a snapshot that leaves just the space of one flush, and soon can neither flush nor take
-    /// one.
+    /// A follower with a full disk accepts a snapshot that leaves space for just one flush. Soon it can neither flush
+    /// nor accept another snapshot.
     SnapshotLeavesOneFlush = "snapshot-leaves-one-flush",
-    /// A node whose store cannot be opened does not ask Prophet whether it can be spared, and restarts for ever.
+    /// A node whose store cannot be opened never asks Prophet whether the cluster can do without it, and restarts
+    /// forever.
     RefillNeedsStore = "refill-needs-store",
-    /// A router whose only known replica of a shard is silent asks for no newer route while its reads wait there.
+    /// The router does not refresh a route whose only known replica is unresponsive, so its reads keep waiting there.
     KeepLoneRoute = "keep-lone-route",
-    /// A router does not learn a leader from a list, so each poll of a watch may go to a replica that has left.
+    /// The router does not learn the leader from a list response, so every poll of a watch may go to a removed replica.
     ForgetListingLeader = "forget-listing-leader",
-    /// A node with a damaged page looks for a peer's damaged value only through its tree.
+    /// A node with a corrupt page looks for a copy of a peer's corrupt value only through its own B-tree.
     MissCopyBehindDamage = "miss-copy-behind-damage",
-    /// A scrub leaves out the shard with the last keys.
+    /// A scrub skips the shard at the end of the key space.
     ScrubSkipsLastShard = "scrub-skips-last-shard",
-    /// A damaged value counts as lost although a replica has not answered.
+    /// A corrupt value is declared lost although one replica has not responded.
     LoseValueOnSilence = "lose-value-on-silence",
-    /// A damaged value counts as lost although a replica that is behind can still get its entry.
+    /// A corrupt value is declared lost although a lagging replica can still receive the entry that wrote it.
     LoseValueOfLaggard = "lose-value-of-laggard",
-    /// A node that stops closes its connections while writes of other nodes are on their way.
+    /// A node that is shutting down closes its connections while writes from other nodes are in flight.
     LeaveWithoutGoodbye = "leave-without-goodbye",
-    /// A node with an empty folder is strictly ready while shards still count on its old store.
+    /// A node with an empty data directory passes the strict readiness check while shards still have voters on its old
+    /// store.
     ReadyBeforeRefill = "ready-before-refill",
-    /// A sequencer of the etcd layer commits although the head has changed.
+    /// The etcd layer's sequencer commits without checking that the head row is unchanged.
     EtcdCommitOnAnyHead = "etcd-commit-on-any-head",
-    /// A read of the etcd layer takes the rows as they are, without the log.
+    /// A read in the etcd layer returns the current rows without using the log to correct them to its revision.
     EtcdReadWithoutLog = "etcd-read-without-log",
-    /// A watch stream of the etcd layer reports progress before it has sent the events.
+    /// An etcd watch stream reports progress before it has sent the preceding events.
     EtcdProgressEarly = "etcd-progress-early",
-    /// A new sequencer of the etcd layer gives no lease its TTL again.
+    /// A new sequencer of the etcd layer expires all leases instead of restoring their TTLs.
     EtcdExpireAtTakeover = "etcd-expire-at-takeover",
-    /// A sequencer of the etcd layer confirms a keep-alive although the head names its successor.
+    /// A sequencer of the etcd layer confirms a lease keep-alive although the head row shows that it has been replaced.
     EtcdConfirmAfterTakeover = "etcd-confirm-after-takeover",
-    /// The range of the etcd layer is reserved although a client has written a key since it was found empty.
+    /// The etcd layer's key range is reserved although a client has written to it since it was found empty.
     ReserveWithoutLock = "reserve-without-lock",
-    /// A store adds a replica although it could not save the address of that replica's store.
+    /// A store adds a replica although it failed to persist the address of that replica's store.
     AddWithoutAddress = "add-without-address",
 }

@@ -1,8 +1,8 @@
-//! Planted bugs. A simulator that finds nothing proves nothing, so each [`Bug`] can be planted alone, and `matrixkv-sim
-//! mutants` reports which seed finds it. Only builds with the feature `planted` can do so, such as the simulator's
-//! tests. In all others [`planted!`](crate::planted!) expands to nothing.
+//! Planted bugs, which prove that the simulator's checks can fail. Each [`Bug`] can be enabled individually, and
+//! `matrixkv-sim mutants` reports which seed detects it. This requires the feature `planted`, which the simulator's
+//! tests enable. In all other builds, [`planted!`](crate::planted!) expands to nothing.
 //!
-//! A reader of the product skips each such statement, since the code around it is the complete and correct rule:
+//! When reading production code, skip these statements: the code around them is complete and correct on its own.
 //!
 //! ```text
 //! planted!(SweepNewer, return Some(u64::MAX));               // runs an expression or a block, which may leave early
@@ -12,9 +12,10 @@
 //! planted!(MergeKeepsNext, keep next = tail.next);           // saves a value for a later statement of the bug
 //! ```
 //!
-//! `keep` also runs while its bug is not planted, so its expression must have no effect, and its name must be new.
+//! `keep` runs even while its bug is disabled, so its expression must have no side effects, and its name must not
+//! shadow another binding.
 //!
-//! Plant a bug to show that a new check can fail, not for each condition. `sim/README.md` has the steps.
+//! Plant a bug to show that a new check can fail, not for every condition. `sim/README.md` lists the steps.
 
 mod bugs;
 #[cfg(feature = "planted")]
@@ -25,7 +26,7 @@ pub use self::{bugs::Bug, switch::*};
 /// Whether this build can plant bugs.
 pub const CAN_PLANT: bool = cfg!(feature = "planted");
 
-/// The wrong logic of a planted bug, in one of [these forms](mod@crate::planted).
+/// Runs deliberately wrong code if the given bug is planted. See [the module](mod@crate::planted) for the syntax.
 #[cfg(feature = "planted")]
 #[macro_export]
 macro_rules! planted {
@@ -54,12 +55,12 @@ macro_rules! planted {
 
 #[cfg(not(feature = "planted"))]
 mod switch {
-    /// This build cannot plant bugs.
+    /// Panics if `bug` is set, since this build lacks the feature `planted`.
     pub fn plant(bug: Option<super::Bug>) {
         assert!(bug.is_none(), "bugs are planted only in a build with --features planted");
     }
 
-    /// This build cannot plant bugs.
+    /// Does nothing, since this build lacks the feature `planted`.
     pub fn plant_from_environment() -> Result<(), String> {
         Ok(())
     }

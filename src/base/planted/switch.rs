@@ -1,7 +1,7 @@
-//! Which bug is planted, in a build with the feature `planted`.
+//! Tracks which bug is planted, in builds with the feature `planted`.
 //!
-//! A bug is planted for one thread, since the simulator runs each seed on a thread of its own. In a real node it is
-//! planted for the process.
+//! The simulator plants a bug per thread, since it runs each seed on its own thread. A real node plants it for the
+//! whole process.
 
 use std::{
     cell::Cell,
@@ -19,27 +19,28 @@ thread_local!(static PLANTED: Cell<Option<Bug>> = const { Cell::new(None) });
 
 thread_local!(static PLANTED_AT: Cell<Duration> = const { Cell::new(Duration::ZERO) });
 
-/// Whether any thread has planted a bug. A request passes dozens of bugs, and most processes plant none.
+/// Whether any thread has planted a bug. This is the fast path: a request passes dozens of `planted!` statements, and
+/// most processes plant nothing.
 static IS_ANY_PLANTED: AtomicBool = AtomicBool::new(false);
 
-/// The bug of the whole process.
+/// The bug that is planted for all threads of the process.
 static EVERYWHERE: OnceLock<Bug> = OnceLock::new();
 
-/// Plants `bug` on this thread, in place of an earlier one. Call it before a run, since some bugs read the host's
-/// state.
+/// Plants `bug` on this thread, replacing any earlier one. Call this before a simulation starts, since some bugs
+/// capture state from the host.
 #[allow(clippy::disallowed_types, clippy::disallowed_methods, reason = "what is forbidden elsewhere is what leaks")]
 pub fn plant(bug: Option<Bug>) {
     PLANTED.set(bug);
     IS_ANY_PLANTED.fetch_or(bug.is_some(), Ordering::Relaxed);
     match bug {
-        // The standard library draws its keys once for each thread.
+        // Draw the hash keys now, from the host. The standard library draws them only once per thread.
         Some(Bug::LeakHashOrder) => drop(RandomState::new()),
         Some(Bug::LeakClock) => PLANTED_AT.set(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()),
         _ => {}
     }
 }
 
-/// Plants the bug in `MATRIXKV_PLANT` on all threads, for a real node.
+/// Plants the bug that the environment variable `MATRIXKV_PLANT` specifies, on all threads. Used by real nodes.
 #[allow(clippy::disallowed_methods, reason = "the edge of the process, before a node runs")]
 pub fn plant_from_environment() -> Result<(), String> {
     let Ok(name) = std::env::var("MATRIXKV_PLANT") else { return Ok(()) };
@@ -50,7 +51,7 @@ pub fn plant_from_environment() -> Result<(), String> {
     Ok(())
 }
 
-/// Whether `bug` is planted on this thread or in this process.
+/// Returns whether `bug` is planted on this thread or for the whole process.
 #[inline]
 pub fn is_planted(bug: Bug) -> bool {
     IS_ANY_PLANTED.load(Ordering::Relaxed) && is_planted_here(bug)
@@ -60,7 +61,7 @@ fn is_planted_here(bug: Bug) -> bool {
     PLANTED.get() == Some(bug) || EVERYWHERE.get() == Some(&bug)
 }
 
-/// A short time that depends on the host, if such a bug is planted.
+/// Returns a short, nondeterministic duration if one of the `Leak*` bugs is planted, and zero otherwise.
 #[allow(clippy::disallowed_types, clippy::disallowed_methods, reason = "what is forbidden elsewhere is what leaks")]
 pub fn leak() -> Duration {
     static COUNTER: AtomicU64 = AtomicU64::new(0);
