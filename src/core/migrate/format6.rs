@@ -1,16 +1,18 @@
 //! Converts the rows and commands of data format 6, which release 0.1.0 wrote.
 //!
-//! Replicas migrate at different applied indexes, and must be equal when they have applied the same entries:
-//! - each key gets the version [`KEY_VERSION`], and each shard has that as its revision;
-//! - raft logs keep their bytes, so that the rolling hashes agree. A machine recognises such an entry by its first byte
-//!   ([`wrote`]) and applies it with the result that a migration after it would have had (`Machine::apply_format6`);
-//! - format 6 had the settings of the cluster in each node's file. Each member of Prophet begins with those of its own
-//!   file, and the row [`OWN_SETTINGS`] makes the first leader propose its settings to all.
+//! Replicas are migrated at different applied indexes, but must be identical once they have applied the same entries:
+//! - every key gets the version [`KEY_VERSION`], which also becomes the revision of every shard;
+//! - raft logs are not rewritten, so that the rolling hashes still match. A state machine recognizes an old entry by
+//!   its first byte ([`wrote`]), and applies it as if the migration had run after that entry
+//!   (`Machine::apply_format6`);
+//! - format 6 kept the cluster settings in each node's configuration file. Each Prophet member starts with the settings
+//!   from its own file, and the row [`OWN_SETTINGS`] makes the first leader replicate its settings to the others.
 //!
-//! postcard writes a struct as its fields in their order, so a tuple stands for a type of a higher module here. Stored
-//! types keep their fields, so the tuples stay right.
+//! postcard encodes a struct as its fields in order, so tuples stand in for the types of higher modules here. The
+//! tuples stay valid because the fields of stored types never change.
 //!
-//! A row that cannot be decoded is copied as it is. It has the same effect in both builds: most often a quarantine.
+//! A row that cannot be decoded is copied unchanged. It has the same effect as in the old build, which is usually to
+//! quarantine the replica.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -35,38 +37,39 @@ use crate::{
     wire::{self, CodecError, MemberInfo, RaftMessage, SnapshotId, StoreInfo, StoreState, encode},
 };
 
-/// The first byte of each encoded row and command.
+/// The first byte of every row and command that format 6 encoded.
 const CODEC_VERSION: u8 = 5;
 
-/// The version of each key that format 6 wrote. All later writes get a higher one.
+/// The version assigned to every key that format 6 wrote. All later writes get a higher version.
 pub(crate) const KEY_VERSION: u64 = 1;
 
-/// The head of such a key's row: a plain one, with the version.
+/// The header prepended to each migrated value: the tag of a plain row, followed by [`KEY_VERSION`].
 const ROW_HEAD: [u8; 2] = [0, KEY_VERSION as u8];
 
-/// The kind of Prophet's row that is there while the members may have different settings.
+/// The key prefix of a marker row in Prophet's metadata, which exists while the members' cluster settings may differ.
 pub(crate) const OWN_SETTINGS: u8 = b'f';
 
-/// The version of a migrated cluster. It is fixed, since members that different builds migrate must be equal.
+/// The cluster version after converting from format 6. It is a fixed value, since Prophet members that are migrated by
+/// different builds must end up identical.
 pub const CLUSTER_VERSION: ClusterVersion = ClusterVersion(7);
 
-/// The default interval between heartbeats. It stands for a store's own until its next heartbeat.
+/// The default heartbeat interval in milliseconds, assumed for a migrated store until its next heartbeat.
 const HEARTBEAT_MS: u64 = 10_000;
 
 type Row = (Vec<u8>, Vec<u8>);
 
-/// The content of a file of a data directory.
+/// The kind of data that an engine file in a data directory holds.
 #[derive(Clone, Debug)]
 pub enum Content {
-    /// The replicas of a store, and the node's record.
+    /// A store's replicas and the node record.
     Store,
-    /// The metadata of a member of Prophet, which begins with these settings.
+    /// A Prophet member's metadata, with the cluster settings that it starts with after the migration.
     Prophet(ClusterSettings),
 }
 
 impl Content {
-    /// The file of a member of Prophet. Format 6 had no row for the settings, so they are those of the node's
-    /// configuration. Later keys get the values of a row that lacks them.
+    /// Describes a Prophet member's file. Format 6 did not store the cluster settings, so they are taken from the
+    /// node's configuration. Settings that were added later get the values that apply when a stored row omits them.
     pub fn prophet(configured: &ClusterSettings) -> Content {
         let mut settings = configured.clone();
         settings.merge_after = MERGE_AFTER_IF_MISSING;
@@ -82,31 +85,32 @@ impl Content {
 pub struct DataFile {
     /// The file's name in the data directory.
     pub name: &'static str,
-    /// What the file holds.
+    /// The kind of data in the file.
     pub content: Content,
-    /// The size of a segment of the file's journal after the migration.
+    /// The WAL segment size in bytes that the file has after the migration.
     pub segment_bytes: usize,
 }
 
-/// Whether opening a file has failed only because it has format 6.
+/// Returns whether `error` means that a file could not be opened only because it is in format 6.
 pub fn needs_migration(error: &EngineError) -> bool {
     matches!(error, EngineError::Format { found: old_layout::FORMAT, .. })
 }
 
-/// Migrates those `files` of `folder` that exist and have format 6. The caller holds the folder's lock. This blocks:
-/// call it through [`Disk::offload`].
+/// Migrates each of `files` in `folder` that exists and is in format 6. The caller must hold the data directory's lock.
+/// This function blocks, so call it through [`Disk::offload`].
 pub fn migrate<D: Disk>(disk: &D, folder: &Path, files: &[DataFile]) -> Result<(), EngineError> {
     let parts =
         files.iter().map(|file| Part { name: file.name, converter: &file.content, segment_bytes: file.segment_bytes });
     old_layout::copy_files(disk, folder, &parts.collect::<Vec<_>>())
 }
 
-/// Whether format 6 wrote this row, log entry or command.
+/// Returns whether `bytes` is a row, log entry or command encoded by format 6.
 pub(crate) fn wrote(bytes: &[u8]) -> bool {
     bytes.first() == Some(&CODEC_VERSION)
 }
 
-/// As [`wire::decode`], also for format 6 where the type has not changed since.
+/// Decodes `bytes` in either the current format ([`wire::decode`]) or format 6. The layout of `T` must be the same in
+/// both.
 pub(crate) fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, CodecError> {
     if !wrote(bytes) {
         return wire::decode(bytes);
@@ -151,24 +155,25 @@ enum OldProphetCommand {
     PutMember(MemberInfo),
 }
 
-/// Bytes, and the sum over the hashes of rows.
+/// A shard's stats in format 6: its size in bytes, and the sum of its row hashes.
 type Sums = (u64, u64);
 
 #[derive(Serialize, Deserialize)]
 struct OldShard {
     shard: Shard,
     sums: Sums,
-    /// The key of a prepared split, its new shard, and the changes left of the key.
+    /// A prepared split: the split key, the id of the new shard, and the stats of the changes left of the key.
     preparation: Option<(Bytes, ShardId, Sums)>,
 }
 
-/// The node's record, with its name and its id in Prophet's group at the end.
+/// The node record in format 6. The last two fields are the node's name and its replica id in Prophet's raft group.
 type Record = (NodeToken, Incarnation, ClusterId, StoreId, Option<String>, Option<ReplicaId>);
 
-/// A group's row: seven numbers, voters, learners, and the machine's row.
+/// A raft group's row in format 6: seven integer fields, the voters, the learners, and the encoded state machine.
 type Group = ([u64; 7], Vec<u64>, Vec<u64>, Vec<u8>);
 
-/// A snapshot's message, its id, its stage, and whether the old rows are gone.
+/// A raft snapshot that is being installed: its raft message, its id, its staging number, and whether the replica's old
+/// rows have been deleted.
 type Installation = (RaftMessage, SnapshotId, u64, bool);
 
 impl From<OldState> for StoreState {
@@ -188,7 +193,7 @@ impl From<OldStore> for StoreInfo {
             id: old.id,
             node: old.node,
             incarnation: old.incarnation,
-            // Its first heartbeat brings the name. Until then an administrator knows it by its address.
+            // Use the address as the store's name until its first heartbeat reports the real one.
             name: old.raft_address.clone(),
             raft_address: old.raft_address,
             client_address: old.client_address,
@@ -207,7 +212,8 @@ impl From<OldStore> for StoreInfo {
     }
 }
 
-/// Today's encoding of a command of Prophet's group. The numbers are positions in `prophet::Command`.
+/// Re-encodes a Prophet command from format 6 in the current format. The integer tags are variant indexes of
+/// `prophet::Command`.
 pub(crate) fn prophet_command(old: &[u8]) -> Result<Vec<u8>, CodecError> {
     Ok(match decode(old)? {
         OldProphetCommand::Register(store, cuts) => encode(&(0u32, StoreInfo::from(store), cuts)),
@@ -233,7 +239,7 @@ struct Converter<'a> {
 }
 
 impl<'a> Converter<'a> {
-    /// Today's rows of a table.
+    /// Returns the rows of `table`, converted to the current format.
     fn rows(self, table: Table) -> Result<Rows<'a>, EngineError> {
         let converted = self.old.scan(table, &[], &[])?.map(move |row| {
             let (key, old) = row?;
@@ -244,7 +250,8 @@ impl<'a> Converter<'a> {
         });
         let added = match (table, self.content) {
             (Table::Data, Content::Prophet(_)) if self.has_metadata()? => Some(own_settings()),
-            // With this row a node serves before Prophet has answered: it knows that there are no users.
+            // Store an empty user list. The node then knows that there are no users, and can serve before it has
+            // reached Prophet.
             (Table::Meta, Content::Store) if self.is_registered()? => {
                 Some((b"users".to_vec(), encode(&Vec::<User>::new())))
             }
@@ -253,13 +260,14 @@ impl<'a> Converter<'a> {
         Ok(Box::new(converted.chain(added.map(Ok))))
     }
 
-    /// A node that has not registered may yet join a cluster with users.
+    /// Returns whether the node has registered as a store. An unregistered node may still join a cluster that has
+    /// users.
     fn is_registered(&self) -> Result<bool, EngineError> {
         let row = self.old.get(Table::Meta, b"node")?;
         Ok(row.is_some_and(|row| decode(&row).is_ok_and(|(_, _, _, store, ..): Record| !store.is_none())))
     }
 
-    /// False for a member that waits for its first snapshot.
+    /// Returns whether this Prophet member has metadata. It has none while it waits for its first raft snapshot.
     fn has_metadata(&self) -> Result<bool, EngineError> {
         let row = self.old.get(Table::Group, &group_key(ShardId::METADATA))?;
         Ok(row.is_some_and(|row| decode(&row).is_ok_and(|(.., machine): Group| !machine.is_empty())))
@@ -274,7 +282,7 @@ impl<'a> Converter<'a> {
                 Some(b'm') => encode(&decode::<MemberInfo>(old)?),
                 _ => encode(&decode::<Shard>(old)?),
             },
-            // An empty row stands for an unknown range, and stays empty.
+            // An empty row means an unknown range. It fails to decode, and is therefore copied unchanged.
             (Table::Garbage, _) => encode(&decode::<KeyRange>(old)?),
             (Table::Group, _) => self.group(decode(old)?)?,
             (Table::Install, _) => self.installation(decode(old)?)?,
@@ -292,14 +300,16 @@ impl<'a> Converter<'a> {
             Content::Prophet(settings) => self.metadata(&old, settings),
         };
         let machine = match machine {
-            // A replica without data has an empty row. A damaged one keeps its id for its removal.
+            // Keep a state machine that does not decode. It is empty for a replica without data, and a corrupt replica
+            // needs the rest of its row, with its id, to be removed.
             Err(EngineError::Damaged(_)) => old,
             new => new?,
         };
         Ok(encode(&(numbers, voters, learners, machine)))
     }
 
-    /// A shard's row, with its revision. A split of format 6 counts its rows when it is applied, and needs no changes.
+    /// Converts a shard's row, and appends its revision. The change stats of a prepared split are reset, since a format
+    /// 6 split counts its rows when it is applied.
     fn shard(
         &self,
         old: &[u8],
@@ -318,7 +328,8 @@ impl<'a> Converter<'a> {
         Ok(encode(&(cluster, next_id, CLUSTER_VERSION, settings, content)))
     }
 
-    /// The rows of the snapshot are staged, and some may be in their place once the old ones are gone.
+    /// Converts the record of a partly installed raft snapshot. Its rows are in the staging table, and once the old
+    /// rows have been deleted, some may already be in the data table.
     fn installation(&self, (mut head, id, stage, is_cleared): Installation) -> Result<Vec<u8>, EngineError> {
         let damaged = |error: protobuf::ProtobufError| EngineError::Damaged(error.to_string());
         let mut message = Message::parse_from_bytes(&head.message).map_err(damaged)?;
@@ -334,8 +345,9 @@ impl<'a> Converter<'a> {
         Ok(encode(&(head, id, stage, is_cleared)))
     }
 
-    /// The change of the sum over the hashes of these rows, whose keys begin at byte `key_at`. A new count in place of
-    /// a change would hide rows that contradict their replica's sums.
+    /// Returns how much the conversion changes the sum of row hashes in a key range. The hashed key starts at byte
+    /// `key_at`. Recomputing the sum instead of adjusting it would hide an existing mismatch between a replica's rows
+    /// and its stats.
     fn growth(&self, table: Table, start: &[u8], end: &[u8], key_at: usize) -> Result<u64, EngineError> {
         self.old.scan(table, start, end)?.try_fold(0u64, |sum, row| {
             let (key, old) = row?;
@@ -345,7 +357,7 @@ impl<'a> Converter<'a> {
     }
 }
 
-/// The hash of a row, in the sums of a shard and in those of Prophet.
+/// Returns the hash of a row, as it is summed in the checksums of shards and of Prophet's metadata.
 fn hash(key: &[u8], row: &[u8]) -> u64 {
     xxh3_64_with_seed(row, xxh3_64(key))
 }
@@ -354,7 +366,8 @@ fn own_settings() -> Row {
     ([&[OWN_SETTINGS][..], &0u64.to_be_bytes()].concat(), encode(&()))
 }
 
-/// The node's record. Its membership is encoded as an `Option`. No other node has heard of a version of this folder.
+/// Converts the node record. The Prophet membership is encoded as an `Option`. The version history starts empty, since
+/// no other node has seen a version of this data directory.
 fn record(old: &[u8]) -> Result<Vec<u8>, CodecError> {
     let (node, incarnation, cluster, store, name, member): Record = decode(old)?;
     let (versions, prophet_batches) = (Vec::<FolderVersion>::new(), 0u64);

@@ -1,22 +1,25 @@
-//! Opens the data of releases below [`ClusterVersion::OLDEST`], after a full stop of their cluster. No other module
-//! knows such a version, apart from the decoders of stored bytes.
+//! Migrates data written by releases below [`ClusterVersion::OLDEST`], after a full stop of the cluster. Apart from the
+//! decoders of stored bytes, no other module knows about those versions.
 //!
-//! A migration calls no other node, since a copy of a data directory must not call its original. Its steps are:
-//! 1. [`check_start`] refuses options that cannot work, before anything is changed.
-//! 2. A directory of [`format6`] is copied to today's format.
-//! 3. The node's record gets the [`raised`] version, so that older builds refuse the directory, and the node acts on it.
-//! 4. [`raise_format`] brings the store's file to today's format.
-//! 5. Prophet's leader serves nothing until it has committed the [`raised_stores`] and the new version. So earlier
-//!    entries follow the old rules on every member, and later ones the new rules.
+//! A migration contacts no other node, since a copy of a data directory must not contact the original cluster. The
+//! steps are:
+//! 1. [`check_start`] rejects incompatible options before anything is changed.
+//! 2. A data directory in [`format6`] is copied to the current format.
+//! 3. The [`raised`] version is written to the node record, so that older builds reject the directory. The node then
+//!    runs at that version.
+//! 4. [`raise_format`] upgrades the store's file to the current format.
+//! 5. Prophet's leader serves no requests until it has committed the [`raised_stores`] and the new version. Every
+//!    member therefore applies earlier entries under the old rules, and later entries under the new ones.
 //!
-//! Raft logs keep their bytes. A stopped node does not know which entries are committed, and a lagging replica gets old
-//! entries after the migration.
+//! Raft logs are not rewritten. A stopped node does not know which entries are committed, and a lagging replica
+//! receives old entries even after the migration.
 //!
 //! Invariants:
-//! - each step can be repeated after a power cut (test `killed_clusters_of_all_releases_are_migrated_under_power_cuts`);
+//! - each step can be retried after a crash (test `killed_clusters_of_all_releases_are_migrated_under_power_cuts`);
 //! - an older build exchanges no message with a migrated node, see [`must_shut_out_old_builds`]
 //!   (test `a_migrated_node_sends_a_hello_that_older_builds_refuse`);
-//! - a store that does not return holds nothing back (test `an_old_cluster_gets_the_oldest_version_without_its_stores`).
+//! - a store that never restarts does not block the migration of the other stores (test
+//!   `an_old_cluster_gets_the_oldest_version_without_its_stores`).
 
 pub mod format6;
 
@@ -30,21 +33,21 @@ use crate::{
     wire::StoreInfo,
 };
 
-/// From this version on, each change of Prophet's policy takes an id.
+/// The first cluster version in which every change of Prophet's policy allocates an id as its stamp.
 const POLICY_STAMPS: ClusterVersion = ClusterVersion(7);
-/// From this version on, a data directory has what a restore from snapshots needs.
+/// The first cluster version whose data directories support a restore from volume snapshots.
 const RESTORES: ClusterVersion = ClusterVersion(16);
 
-/// The reason why a node does not migrate its data directory.
+/// The reason why a node refuses to migrate its data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// `hold-upgrade` promises a rollback, which a migration rules out.
+    /// `hold-upgrade` is set. It guarantees that a rollback is possible, but a migration is irreversible.
     #[error(
         "it has {0}, whose upgrade cannot be held open or done node by node. Its data are unchanged. Remove hold-upgrade, \
          {FULL_STOP}"
     )]
     Held(ClusterVersion),
-    /// `restored` is set.
+    /// `restored` is set, but the data directory is too old for a restore from volume snapshots.
     #[error(
         "it has {0}, and `restored` needs {RESTORES}; remove the key. If the nodes were restored from snapshots of running \
          volumes, keep all of them: start only the newest of a member of Prophet, and give the others up with \
@@ -53,18 +56,18 @@ pub enum Refusal {
     Restored(ClusterVersion),
 }
 
-/// Whether data of this version need a migration.
+/// Returns whether data at `version` must be migrated.
 pub fn is_old(version: ClusterVersion) -> bool {
     version < ClusterVersion::OLDEST
 }
 
-/// The version after a migration.
+/// Returns the version that data at `version` have after the migration.
 pub fn raised(version: ClusterVersion) -> ClusterVersion {
     version.max(ClusterVersion::OLDEST)
 }
 
-/// Whether the directory of a registered store, which has this `version`, may start with `config`. `is_restore` says
-/// that `restored` has a name which the directory has not used.
+/// Checks whether a registered store whose data directory is at `version` may start with `config`. `is_restore` is true
+/// if the key `restored` is set to a name that this directory has not used before.
 pub fn check_start(config: &Config, version: ClusterVersion, is_restore: bool) -> Result<(), Refusal> {
     if is_old(version) && config.hold_upgrade {
         return Err(Refusal::Held(version));
@@ -75,36 +78,37 @@ pub fn check_start(config: &Config, version: ClusterVersion, is_restore: bool) -
     Ok(())
 }
 
-/// Brings the store's file at `path` to today's format. A new file takes the same way. It blocks: call it through
-/// [`Disk::offload`].
+/// Upgrades the store's file at `path` to the current format. A newly created file goes through the same step. This
+/// function blocks, so call it through [`Disk::offload`].
 pub fn raise_format<D: Disk>(engine: &Engine, disk: &D, path: &Path) -> Result<(), EngineError> {
     engine.raise_format(disk, path)
 }
 
-/// Whether one of the `stores` that a node knows may still run an older build. That build would quarantine its replicas
-/// over entries that it cannot read, so the node must send a hello that it refuses.
+/// Returns whether any of `stores` may still run a pre-migration build. Such a build would quarantine its replicas on
+/// entries that it cannot decode, so this node must send a hello that the build rejects.
 ///
-/// This goes by the build and not by the version of the directory, which a new store reports only with its first
-/// heartbeat.
+/// The check uses each store's build rather than its data directory version, which a new store reports only in its
+/// first heartbeat.
 pub fn must_shut_out_old_builds<'a>(stores: impl IntoIterator<Item = &'a StoreInfo>) -> bool {
     stores.into_iter().any(|store| !store.state.is_gone() && is_old(store.build))
 }
 
-/// The rows that let Prophet raise an old cluster's version. Every store in use counts as migrated, since one that is
-/// away can only return that way. It keeps its `build`, for [`must_shut_out_old_builds`].
+/// Returns the updated store rows that let Prophet raise the version of an old cluster. Every store in use is marked as
+/// migrated, since a store that is down can only rejoin by migrating. Its `build` is left unchanged for
+/// [`must_shut_out_old_builds`].
 pub fn raised_stores<'a>(stores: impl IntoIterator<Item = &'a StoreInfo>) -> Vec<StoreInfo> {
     let old = stores.into_iter().filter(|store| !store.state.is_gone() && is_old(store.folder));
     old.map(|store| StoreInfo { folder: ClusterVersion::OLDEST, ..store.clone() }).collect()
 }
 
-/// Whether a change of the policy takes an id in metadata of this version. One member of Prophet may have applied such
-/// a command with its old build, and another one applies it now. Both must come to the same counter.
+/// Returns whether a policy change allocates an id in metadata at `version`. One Prophet member may have applied such a
+/// command with its old build while another applies it with this one, and both must end up with the same id counter.
 pub fn stamps_policy(version: ClusterVersion) -> bool {
     version >= POLICY_STAMPS
 }
 
-/// Reads a line of the file `store.damaged` from before release 0.1.7, which has only the words of an error. Gives its
-/// fault, whether it is about a block of zeros, and the shard whose turn has met it.
+/// Parses a line that a release before 0.1.7 wrote to `store.damaged`, which contains only an error message. Returns
+/// the kind of read fault, whether the block was all zeros, and the shard that was being processed.
 pub fn parse_damage_line(line: &str) -> (ReadFault, bool, Option<ShardId>) {
     let fault = if line.contains("(os error ") { ReadFault::Unreadable } else { ReadFault::WrongBytes };
     let shard = line.rsplit_once(", in a turn of shard-").and_then(|(_, shard)| shard.parse().ok()).map(ShardId);
