@@ -1,4 +1,4 @@
-//! `matrixkv`: see `matrixkv --help`.
+//! The `matrixkv` binary: sets up logging and dispatches to a command. See `matrixkv --help`.
 
 use std::process::ExitCode;
 
@@ -9,27 +9,29 @@ use matrixkv::cli::{
     serve, take_back,
 };
 
-// The engine leaves redb by unwinding when a read meets a cold page. The libraries have no such check, since a program
-// that only uses the client must compile with any strategy.
+// The engine unwinds out of redb when a read hits a page that is not cached. Only the binary enforces this, not the
+// libraries, because a program that only uses the client must compile with any panic strategy.
 #[cfg(not(panic = "unwind"))]
 compile_error!(
     "MatrixKV needs `panic = \"unwind\"`: a node would abort at its first read of a page that is not cached"
 );
 
-/// glibc's allocator took a seventh of a node's CPU under load.
+/// mimalloc replaces glibc's allocator, which took a seventh of a node's CPU time under load.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// With huge pages a node took a quarter more memory, and was no faster. In `main` it would be too late to refuse them:
-/// the allocator touches its first pages in a constructor, whose priority is 101 at the earliest.
+/// An ELF constructor that disables transparent huge pages, with which a node used a quarter more memory and was no
+/// faster. `main` would be too late: the allocator touches its first pages in its own constructor, whose priority is
+/// 101 at the earliest.
 #[used]
 #[allow(unsafe_code, reason = "only the loader can call a function before the allocator starts")]
-// SAFETY: the section of ELF holds such pointers. The function makes one system call, and needs nothing of the runtime.
+// SAFETY: `.init_array` holds pointers to such functions. This one makes a single system call, and does not depend on
+// the Rust runtime.
 #[cfg_attr(not(target_vendor = "apple"), unsafe(link_section = ".init_array.00100"))]
 static BEFORE_ALLOCATOR: extern "C" fn() = refuse_huge_pages;
 
 extern "C" fn refuse_huge_pages() {
-    // If a sandbox forbids the call, the process only takes more memory.
+    // Ignore errors: if a sandbox forbids the call, the process merely uses more memory.
     let _ = matrixkv::env::real::os::refuse_huge_pages();
 }
 
@@ -37,7 +39,8 @@ fn main() -> ExitCode {
     matrixkv::env::real::exit_on_signal_as_init();
     let cli = Cli::parse();
     if matches!(cli.command, Some(Command::Inspect(_) | Command::Config { .. } | Command::Completions { .. })) {
-        // `matrixkv inspect ... | head` ends quietly, as other tools do. Sockets report their errors as before.
+        // Restore the default SIGPIPE action, so that `matrixkv inspect ... | head` exits silently like other tools.
+        // Writes to sockets still return errors.
         sigpipe::reset();
     }
     if matches!(cli.command, Some(Command::Ctl(_) | Command::Demo(_))) {

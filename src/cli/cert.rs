@@ -1,4 +1,4 @@
-//! `matrixkv secret` and `matrixkv cert`: the files that secure a cluster and its clients.
+//! `matrixkv secret` and `matrixkv cert`: create the secret and the certificates that secure a cluster and its clients.
 
 use std::{
     fs::{self, OpenOptions},
@@ -21,7 +21,7 @@ use crate::{
     text::expand_home,
 };
 
-/// Clocks may differ by this much.
+/// How far a new certificate is backdated, to tolerate clock skew.
 const CLOCK_MARGIN: Duration = Duration::HOUR;
 
 /// Make certificates.
@@ -91,13 +91,14 @@ fn report(outcome: Result<String, String>) -> ExitCode {
 }
 
 fn make_authority(dir: &Path) -> Result<PathBuf, String> {
-    // The key of an authority in use may be kept elsewhere.
+    // Check for the certificate too: the key of a CA that is in use may be stored elsewhere.
     if let Some(path) = ["ca.key", "ca.crt"].map(|name| dir.join(name)).iter().find(|path| path.exists()) {
         return Err(format!("{} exists: with another authority all certificates would be worthless", path.display()));
     }
     write_pair(dir, "ca", &authority::create()?)
 }
 
+/// Issues a certificate for `subject`, signed by the CA in `secret` or else by `ca.key` in `dir`. Returns its path.
 fn make(dir: &Path, days: u32, subject: &Subject, secret: Option<PathBuf>) -> Result<PathBuf, String> {
     let name = &subject.name;
     if name == "ca" || name == AUTHORITY_NAME || name.starts_with('.') || name.contains(['/', '\0']) {
@@ -126,7 +127,7 @@ fn read_authority_key(dir: &Path) -> Result<KeyPair, String> {
     KeyPair::from_pem(&pem).map_err(|error| format!("{}: {error}", path.display()))
 }
 
-/// Writes `NAME.key`, for its owner alone, and `NAME.crt`. Returns the path of the certificate.
+/// Writes `NAME.key`, readable only by its owner, and `NAME.crt`. Returns the path of the certificate.
 fn write_pair(dir: &Path, name: &str, issued: &Issued) -> Result<PathBuf, String> {
     let certificate = dir.join(format!("{name}.crt"));
     replace(&dir.join(format!("{name}.key")), 0o600, &issued.key.serialize_pem())?;
@@ -134,7 +135,7 @@ fn write_pair(dir: &Path, name: &str, issued: &Issued) -> Result<PathBuf, String
     Ok(certificate)
 }
 
-/// Replaces a file as a whole, since a node may be reading it.
+/// Replaces a file atomically, because a node may be reading it.
 fn replace(path: &Path, mode: u32, text: &str) -> Result<(), String> {
     let write = || -> io::Result<()> {
         fs::create_dir_all(path.parent().expect("the file is in --dir"))?;

@@ -8,8 +8,9 @@ use super::{KeyFlags, preflight::preflight, run_as};
 use crate::config::{Loaded, SourcedValue, Warning, default_toml};
 use crate::text::printable;
 
-/// `config check`: reports what would stop a start, and the warnings. Of these only likely mistakes fail it. It lists
-/// the sources of the values if they are not all in one file, or if `lists_all`.
+/// Runs `config check`, which prints the errors that would prevent a node from starting, and all warnings. A warning
+/// fails the check only if it points to a likely mistake. The source of each value is listed if the values do not all
+/// come from one file, or if `lists_all` is set.
 pub fn check(file: Option<PathBuf>, flags: &KeyFlags, lists_all: bool) -> ExitCode {
     let Loaded { config, warnings, file, values } = match flags.load(file) {
         Ok(loaded) => loaded,
@@ -18,7 +19,8 @@ pub fn check(file: Option<PathBuf>, flags: &KeyFlags, lists_all: bool) -> ExitCo
             return ExitCode::FAILURE;
         }
     };
-    // Root can read keys that the node's user cannot. After the switch, standard input would be empty.
+    // Check as the node's user, since root can read key files that this user cannot. Skip the switch if the
+    // configuration came from standard input, which the re-executed process would find empty.
     let switched =
         if file.as_deref() == Some("-".as_ref()) { Ok(None) } else { run_as::exec_as_user(&config.dir_data) };
     let runtime = super::runtime();
@@ -27,7 +29,7 @@ pub fn check(file: Option<PathBuf>, flags: &KeyFlags, lists_all: bool) -> ExitCo
         Ok(warning) => found.warnings.extend(warning),
         Err(error) => found.errors.push(error),
     }
-    // A thread may still wait for a name server.
+    // Do not wait for the runtime's threads: one may still be blocked in a DNS lookup.
     runtime.shutdown_background();
     let file = file.map_or_else(|| "the configuration".into(), |path| path.display().to_string());
     if lists_all || values.iter().any(|value| value.source.as_ref().is_some_and(|source| *source != file)) {
@@ -49,12 +51,12 @@ pub fn check(file: Option<PathBuf>, flags: &KeyFlags, lists_all: bool) -> ExitCo
     print(&format!("{file}: valid, {} warning(s)\n", warnings.len() + found.warnings.len()))
 }
 
-/// `config default`: prints a file with every key, its default and its meaning.
+/// Runs `config default`, which prints a configuration file with every key, its default and its description.
 pub fn default() -> ExitCode {
     print(&default_toml())
 }
 
-/// Prints without a panic if the reader is gone, as in `matrixkv config default | head -1`.
+/// Prints `text`, without panicking on a closed pipe as in `matrixkv config default | head -1`.
 fn print(text: &str) -> ExitCode {
     match std::io::stdout().write_all(text.as_bytes()) {
         Ok(()) => ExitCode::SUCCESS,

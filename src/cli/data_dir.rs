@@ -1,15 +1,15 @@
-//! Chooses the data directory of a node. No default puts data where a reboot or a new container would lose them, and no
-//! node starts empty beside data that it may have been meant to use. Data are never moved.
+//! Chooses a node's data directory. No default puts data where a reboot or a new container would lose it, and a node
+//! never starts empty next to data that it may have been meant to use. Existing data is never moved.
 
 use std::path::{Path, PathBuf};
 
 use super::volatile::{Mounts, Volatile};
 use crate::config::{IMAGE_DATA, has_data};
 
-/// The default of releases up to 0.1.7, and the value in the tutorial's files.
+/// The default data directory of releases up to 0.1.7, which the tutorial's configuration files also use.
 const OLD_DEFAULT: &str = "/tmp/matrixkv";
 
-/// The directory of a node whose `dir-data` is `given`, which is empty if no source sets it.
+/// Returns the data directory to use. `given` is the configured `dir-data`, or empty if that is unset.
 pub fn choose(given: &Path, is_in_image: bool) -> Result<PathBuf, String> {
     let volume = Path::new(IMAGE_DATA);
     let directory = if given.as_os_str().is_empty() {

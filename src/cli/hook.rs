@@ -1,7 +1,7 @@
-//! `--fault-hook`: a loopback address at which chaos runs cut the connections of this process.
+//! `--fault-hook`: an HTTP endpoint on loopback through which chaos tests inject network faults into this process.
 //!
-//! `POST /cuts` takes a [`Command`], and `GET /cuts` returns the last one. `POST /panic` makes a task panic, which ends
-//! the node.
+//! `POST /cuts` applies a [`Command`] that cuts links, and `GET /cuts` returns the last one. `POST /panic` makes a task
+//! panic, which terminates the node.
 
 use std::{
     net::SocketAddr,
@@ -29,10 +29,10 @@ use crate::{
     node::Stop,
 };
 
-/// The interval at which connections are looked for that were cut for too long.
+/// The interval of the check that breaks connections whose link has been cut for too long.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
-/// Whether the hook may listen at `address`. It must be on loopback, since every client can harm the node.
+/// Fails unless `address` is a loopback address, because any client of the hook can disrupt the node.
 pub fn check(address: SocketAddr) -> Result<(), String> {
     match address.ip().is_loopback() {
         true => Ok(()),
@@ -46,7 +46,7 @@ struct Hook {
     last: Arc<Mutex<Command>>,
 }
 
-/// Serves the hook until `stop` is raised.
+/// Starts the hook's HTTP server in the background. It runs until `stop` is raised.
 pub async fn open(env: RealEnv, links: Links, address: SocketAddr, config: &Config, stop: Stop) -> std::io::Result<()> {
     let hook = Hook { links: links.clone(), last: Arc::default() };
     let app = Router::new().route("/cuts", get(reported).post(cut)).with_state(hook);

@@ -1,4 +1,4 @@
-//! `matrixkv inspect`: checks the data folder of a stopped node.
+//! `matrixkv inspect`: checks the data directory of a stopped node, or dumps its rows.
 
 use std::{
     fs,
@@ -39,7 +39,7 @@ pub struct InspectArgs {
     pub rows: bool,
 }
 
-/// Checks the folder and prints the result.
+/// Runs `matrixkv inspect`, and prints the result.
 pub fn inspect(args: &InspectArgs) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread().build().expect("the system has threads");
     let _inside = runtime.enter();
@@ -73,17 +73,18 @@ pub fn inspect(args: &InspectArgs) -> ExitCode {
     if found.faults.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Checks the folder, or prints its rows.
+/// Checks the data directory or quarantined file at `given`. If `prints_rows` is set, dumps its rows and returns `None`
+/// instead.
 fn look(given: &Path, prints_rows: bool) -> Result<Option<Inspection>, String> {
     let new_disk = || ReadOnlyDisk::new(RealEnv::new().disk().clone());
     let is_file = given.is_file() && given.to_string_lossy().ends_with("store.redb");
     let path = if is_file { given.to_owned() } else { given.join("store.redb") };
     let (disk, dir) = (new_disk(), path.parent().expect("it is a file"));
-    // Nothing is created in a folder that is no node's.
+    // Check this first, so that nothing is created in a directory that does not belong to a node.
     if !path.is_file() {
         return Err(format!("{} holds no node's data: there is no store.redb in it", dir.display()));
     }
-    // No node uses the files that it has set aside.
+    // Quarantined files need no lock, since no node uses them.
     let is_in_use = path.ends_with("store.redb");
     let _lock = is_in_use.then(|| disk.lock(&dir.join("LOCK"))).transpose().map_err(|error| match error.kind() {
         std::io::ErrorKind::WouldBlock => format!("{} is in use by a node; stop it first", dir.display()),
@@ -121,7 +122,7 @@ fn look(given: &Path, prints_rows: bool) -> Result<Option<Inspection>, String> {
     store::inspect(&view).map(Some).map_err(|error| error.to_string())
 }
 
-/// Prints the rows of files that no node could open.
+/// Prints the rows that can be salvaged from files that are too corrupt for a node to open.
 fn print_salvage(dir: &Path, open: impl Fn() -> Result<Salvage, EngineError>) -> Result<(), String> {
     let mut salvage = open().map_err(|error| format!("no row of {} can be read: {error}", dir.display()))?;
     let outdated = salvage.outdated.take();
@@ -131,7 +132,7 @@ fn print_salvage(dir: &Path, open: impl Fn() -> Result<Salvage, EngineError>) ->
     })
 }
 
-/// Prints what can be read. After an error the rows before it have been printed.
+/// Prints all readable rows in the format of `ctl load`. On an error, the rows read so far have already been printed.
 fn print_rows(
     dir: &Path,
     outdated: Option<KeyRange>,

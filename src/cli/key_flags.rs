@@ -1,4 +1,4 @@
-//! The flags that set keys of the configuration.
+//! The command-line flags that set configuration keys.
 
 use std::path::PathBuf;
 
@@ -28,7 +28,7 @@ pub struct KeyFlags {
 }
 
 impl KeyFlags {
-    /// The configuration from these flags, the environment and `file`.
+    /// Loads the configuration from these flags, the environment and `file`, and resolves the data directory.
     pub(super) fn load(&self, file: Option<PathBuf>) -> Result<Loaded, String> {
         let mut loaded = self.sources(file).load().map_err(|error| error.to_string())?;
         let chosen = data_dir::choose(&loaded.config.dir_data, super::is_in_image())?;

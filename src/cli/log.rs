@@ -1,6 +1,6 @@
-//! The log. A thread of its own writes the lines, so that no task ever waits or fails, even if standard error is a full
-//! disk, a hanging collector, or closed. Lines that do not fit are dropped and counted, and their number is logged when
-//! writing works again. Repeated lines are counted for ten seconds instead of written.
+//! Non-blocking log output. A dedicated thread writes the lines, so no task ever blocks or fails, even if standard
+//! error is closed, on a full disk, or read by a stalled collector. Lines that do not fit into the queue are dropped,
+//! and their count is logged once writing works again. Repeats of a line are suppressed and counted for ten seconds.
 
 use std::{
     io::{self, Write},
@@ -14,13 +14,13 @@ use std::{
 
 use clap::ValueEnum;
 
-/// Bytes of lines that may wait.
+/// The maximum size of all queued lines, in bytes.
 const WAITING_MAX: usize = 1 << 20;
-/// The time for the last lines when the process ends.
+/// How long a flush waits for queued lines when the process exits.
 const FLUSH_MAX: Duration = Duration::from_millis(500);
-/// The time for which repetitions of a line are counted before their number is written.
+/// How long repeats of a line are suppressed before their count is written.
 const FOLD: Duration = Duration::from_secs(10);
-/// Different lines whose repetitions are counted at once.
+/// The maximum number of distinct lines that are tracked for repeats at the same time.
 const FOLDED_MAX: usize = 64;
 
 /// The format of the lines.
@@ -38,17 +38,18 @@ enum Message {
     Flush(SyncSender<()>),
 }
 
-/// The log. Cheap to clone; all clones write to the same place.
+/// A handle to the log. Clones are cheap, and all write to the same output.
 #[derive(Clone)]
 pub struct Log {
     queue: Sender<Message>,
+    /// The total size of the queued lines, in bytes.
     waiting: Arc<AtomicUsize>,
     lost: Arc<AtomicU64>,
     node: Arc<OnceLock<String>>,
 }
 
 impl Log {
-    /// A log whose lines go to `out`.
+    /// Creates a log, and spawns the thread that writes its lines to `out`.
     pub fn new(out: impl Write + Send + 'static, format: Format) -> Log {
         let (queue, lines) = mpsc::channel();
         let log = Log { queue, waiting: Arc::default(), lost: Arc::default(), node: Arc::default() };
@@ -58,7 +59,7 @@ impl Log {
         log
     }
 
-    /// From now on JSON lines have the name of this node.
+    /// Sets the node name that is added to all later JSON lines.
     pub fn name_node(&self, name: &str) {
         let _ = self.node.set(serde_json::json!(name).to_string());
     }
@@ -87,7 +88,7 @@ impl Write for Log {
     }
 }
 
-/// A line that was written, with the number of its repetitions since.
+/// A recently written line, with the number of repeats that were suppressed since.
 struct Folded {
     text: Vec<u8>,
     until: Instant,
@@ -127,7 +128,8 @@ impl<W: Write> Writer<W> {
         }
     }
 
-    /// Whether the same text was written lately, apart from its time.
+    /// Records `line`, and returns whether it should be suppressed because it repeats a recent line apart from its
+    /// timestamp.
     fn folds(&mut self, line: &[u8]) -> bool {
         let after_time = if self.format == Format::Json { b',' } else { b' ' };
         let text = line.iter().position(|byte| *byte == after_time).map_or(line, |end| &line[end..]);
@@ -141,7 +143,8 @@ impl<W: Write> Writer<W> {
         false
     }
 
-    /// Writes the number of repetitions for lines whose time is over; for all lines if there is no time.
+    /// Writes the repeat counts of the lines whose suppression window has expired at `now`, or of all lines if `now` is
+    /// `None`.
     fn unfold(&mut self, now: Option<Instant>) {
         let is_over = |folded: &mut Folded| now.is_none_or(|now| folded.until <= now);
         let over: Vec<_> = self.folded.extract_if(.., is_over).filter(|folded| folded.again > 0).collect();
@@ -155,7 +158,8 @@ impl<W: Write> Writer<W> {
         }
     }
 
-    /// Writes a line, or counts it as lost.
+    /// Writes `line`, preceded by the count of lost lines if there are any. If the write fails, the line counts as
+    /// lost.
     fn write(&mut self, line: &[u8]) {
         let lost = self.lost.swap(0, Ordering::Relaxed);
         let reported = match self.format {
@@ -181,7 +185,7 @@ mod tests {
 
     use super::*;
 
-    /// An output that is full, hangs, or works.
+    /// A mock output. Writes fail while `is_full` is true, and block while its mutex is held.
     #[derive(Clone, Default)]
     struct Place {
         written: Arc<Mutex<Vec<u8>>>,

@@ -1,5 +1,5 @@
-//! The memory of a node without a configured limit: half of what its control group or its machine has. A container and
-//! `MemoryMax=` of systemd both limit a control group.
+//! Determines a node's default memory limit, and tunes the allocator to stay within the limit. The default is half of
+//! the cgroup's limit or of the machine's memory. Both containers and systemd's `MemoryMax=` set a cgroup limit.
 
 #![allow(clippy::disallowed_methods, reason = "only the operating system knows")]
 
@@ -9,20 +9,22 @@ use rustix::process::{Resource, getrlimit};
 
 use crate::env::real::os::resident_bytes;
 
-/// `limits.memory-max` can allow more. Other processes need memory too.
+/// The cap on the default memory limit, since other processes need memory too. `limits.memory-max` can be set higher.
 const MOST: u64 = 4 << 30;
 
-/// A node with less than this spares memory, at the price of more page faults.
+/// A node whose memory limit is below this many bytes returns freed memory immediately, at the cost of more page
+/// faults.
 const SMALL: u64 = 500_000_000;
 
-/// Milliseconds for which a larger node keeps free memory. Each flush frees what the next one needs again.
+/// How long the allocator retains freed memory, unless the node is small. Each flush frees memory that the next one
+/// needs again.
 const KEPT_MILLIS: std::ffi::c_long = 10_000;
 
-/// The interval at which a larger node compares its RSS with its limit.
+/// The interval at which a node that retains freed memory compares its RSS with its limit.
 const CHECK_EVERY: Duration = Duration::from_millis(100);
 
-/// Has the allocator return free memory to the system: at once if the node is small or near its limit, and otherwise
-/// after a while.
+/// Configures when the allocator returns freed memory to the OS: immediately if the node is small or near its limit,
+/// and otherwise after a delay.
 pub fn spare(memory_max: u64) {
     let delay = if memory_max < SMALL { 0 } else { KEPT_MILLIS };
     mimalloc::option_set(mimalloc::sys::mi_option_purge_delay, delay);
@@ -33,23 +35,24 @@ pub fn spare(memory_max: u64) {
     }
 }
 
-/// Memory that is free but kept counts in the RSS, and under large writes it reaches a third of `memory_max`.
+/// Purges the allocator's retained memory whenever the RSS nears `memory_max`. Retained memory counts toward the RSS,
+/// and reaches a third of `memory_max` under large writes.
 fn purge_near(memory_max: u64) {
     loop {
         thread::sleep(CHECK_EVERY);
-        // The last quarter is for the growth until the next check.
+        // Leave a quarter of the limit as headroom for growth until the next check.
         if resident_bytes() > memory_max / 4 * 3 {
             mimalloc::collect(true);
         }
     }
 }
 
-/// Bytes for `limits.memory-max`; `None` if the system does not say how much memory there is.
+/// Returns the default for `limits.memory-max` in bytes, or `None` if the system does not report its memory.
 pub fn found() -> Option<u64> {
     physical().map(|bytes| (bytes / 2).min(MOST))
 }
 
-/// The memory that this process may use, also by `ulimit -v` and `ulimit -d`.
+/// Returns how many bytes of memory this process may use, taking `ulimit -v` and `ulimit -d` into account.
 pub fn usable() -> Option<u64> {
     let limits = [Resource::As, Resource::Data].into_iter().filter_map(|resource| getrlimit(resource).current);
     limits.chain(physical()).min()
@@ -62,9 +65,9 @@ fn physical() -> Option<u64> {
     limit.into_iter().chain(machine).min()
 }
 
-/// The lowest limit of this process's control group and of all groups above it. `groups` has lines such as
-/// `0::/system.slice/matrixkv.service`, or `4:memory:/docker/1f0c` in version 1. A container may see its own group at
-/// the `root`, under whatever name the lines have.
+/// Returns the lowest memory limit of this process's cgroup and its ancestors. `groups` is the content of
+/// `/proc/self/cgroup`, with lines such as `0::/system.slice/matrixkv.service`, or `4:memory:/docker/1f0c` for cgroup
+/// v1. A container may see its own cgroup at `root`, whatever path those lines give.
 fn group_limit(root: &Path, groups: &str) -> Option<u64> {
     let files = [("", "memory.max"), ("", "memory.high"), ("memory", "memory.limit_in_bytes")];
     let limits = files.into_iter().filter_map(|(controller, file)| {
@@ -77,7 +80,7 @@ fn group_limit(root: &Path, groups: &str) -> Option<u64> {
     limits.min()
 }
 
-/// From a line such as `MemTotal:       24576000 kB`.
+/// Parses the machine's memory, in bytes, from a line such as `MemTotal:       24576000 kB`.
 fn total(meminfo: &str) -> Option<u64> {
     let line = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
     Some(line.trim().strip_suffix(" kB")?.parse::<u64>().ok()? << 10)

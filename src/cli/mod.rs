@@ -1,4 +1,4 @@
-//! The command line: a node, a demo cluster, and commands for a cluster.
+//! The command-line interface: runs a node, a demo cluster, or a command against a cluster.
 
 #![allow(
     clippy::disallowed_methods,
@@ -6,8 +6,8 @@
     reason = "the command line is at the edge: its own clock, files and processes"
 )]
 
-/// Replaces the standard macro in this module and all below it. A message may quote a key, a file or a node's answer,
-/// and a terminal must not obey the control characters in those.
+/// Shadows the standard macro in this module and its submodules, to escape control characters. A message may quote a
+/// key, a file or a node's response, and a terminal must not interpret those.
 macro_rules! eprintln {
     ($($message:tt)+) => { std::eprintln!("{}", crate::text::printable_lines(&format!($($message)+))) };
 }
@@ -40,12 +40,12 @@ use clap::{Args, Parser, Subcommand};
 pub use self::key_flags::KeyFlags;
 use crate::config::Loaded;
 
-/// A runtime with a thread for each core: more of them would only wake each other.
+/// Creates a tokio runtime with one thread per core. More threads would only add wakeups.
 fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Runtime::new().expect("the system has threads")
 }
 
-/// Whether this process runs in our container image.
+/// Returns whether this process runs in the MatrixKV container image.
 fn is_in_image() -> bool {
     std::env::var(crate::config::IN_IMAGE).is_ok_and(|value| value == "true")
 }
@@ -93,7 +93,7 @@ pub struct NodeArgs {
 }
 
 impl NodeArgs {
-    /// The configuration of the node, and the address of its HTTP API.
+    /// Loads the node's configuration, and returns it with the address of the HTTP API.
     fn load(&self) -> Result<(Loaded, String), String> {
         let loaded = self.keys.load(self.cfg.clone())?;
         let address = self.addr.clone().or_else(|| loaded.config.http_address.clone());
@@ -101,13 +101,14 @@ impl NodeArgs {
     }
 }
 
-/// Lets a `ctl` in the image that names no node ask the one of its container, with that node's secret or certificate.
+/// Points `ctl` at the node in the same container, using that node's secret or certificate. Applies only inside the
+/// MatrixKV image, and only if no `--node` is given.
 pub fn aim_at_own_node(args: &mut ctl::CtlArgs) {
     if !args.node.is_empty() || !is_in_image() {
         return;
     }
     let lines = own_node::command_lines().into_iter().filter_map(|line| Cli::try_parse_from(line).ok());
-    // Standard input of this process is not that of the node.
+    // Skip a node that read its configuration from standard input, which this process cannot access.
     let mut nodes = lines.filter(|cli| cli.command.is_none() && cli.node.cfg.as_deref() != Some("-".as_ref()));
     let Some(Ok((loaded, bound))) = nodes.next().map(|cli| cli.node.load()) else { return };
     let Some(own) = own_node::OwnNode::new(&loaded.config, &bound) else { return };

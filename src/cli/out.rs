@@ -1,4 +1,5 @@
-//! The output of commands. Text has no control characters but TABs and line ends, so that a terminal obeys no key.
+//! Standard output of the commands. Text output contains no control characters except TABs and newlines, so that a key
+//! cannot inject terminal escape sequences.
 
 use std::{
     fmt::{Arguments, Display},
@@ -8,20 +9,20 @@ use std::{
 
 use crate::{http::rows, text::replace_controls};
 
-/// Whether each line is a JSON object.
+/// Whether the output format is JSON, with one object per line.
 static IS_JSON: AtomicBool = AtomicBool::new(false);
 
-/// From now on each line is a JSON object.
+/// Switches all later output to JSON, with one object per line.
 pub fn use_json() {
     IS_JSON.store(true, Ordering::Relaxed);
 }
 
-/// Whether each line is a JSON object.
+/// Returns whether the output format is JSON.
 pub fn is_json() -> bool {
     IS_JSON.load(Ordering::Relaxed)
 }
 
-/// Prints a message; in JSON an object with it.
+/// Prints a message. In JSON mode, prints an object with a `message` field.
 pub fn line(message: Arguments) {
     if is_json() {
         print(serde_json::json!({ "message": message.to_string() }));
@@ -30,7 +31,7 @@ pub fn line(message: Arguments) {
     }
 }
 
-/// As [`line()`], for the result of a command. In JSON the object has these `fields` beside the message.
+/// Prints the result of a command. In JSON mode, the object has `fields` in addition to the message.
 pub(super) fn result(message: &str, mut fields: serde_json::Value) {
     if is_json() {
         fields["message"] = message.into();
@@ -40,14 +41,15 @@ pub(super) fn result(message: &str, mut fields: serde_json::Value) {
     }
 }
 
-/// Prints a line. Callers escape the TABs and line ends within keys and values.
+/// Prints a line with its control characters escaped. TABs and newlines pass through, so callers must escape those in
+/// keys and values.
 pub fn print(line: impl Display) {
     try_print(line).unwrap_or_else(|error| exit(&error));
 }
 
-/// As [`print()`], for a command that has to clean up before it calls [`exit`].
+/// Prints a line like [`print()`], but returns errors, so that the caller can clean up before it calls [`exit`].
 pub(super) fn try_print(line: impl Display) -> io::Result<()> {
-    // JSON leaves DEL and the controls from U+0080 on in its strings.
+    // Escape in JSON mode too, since JSON strings may contain a raw DEL and the control characters from U+0080 up.
     let escaped = replace_controls(&format!("{line}\n"), |control| match control {
         '\t' | '\n' => control.into(),
         _ if is_json() => format!("\\u{:04x}", u32::from(control)),
@@ -56,17 +58,17 @@ pub(super) fn try_print(line: impl Display) -> io::Result<()> {
     try_bytes(escaped.as_bytes())
 }
 
-/// Prints exactly these bytes. If the reader is gone, as in `matrixkv ctl operators | head`, the command ends quietly.
+/// Prints raw bytes. If the pipe is closed, as in `matrixkv ctl operators | head`, the process exits silently.
 pub fn bytes(bytes: &[u8]) {
     try_bytes(bytes).unwrap_or_else(|error| exit(&error));
 }
 
-/// As [`bytes`], for a command that has to clean up before it calls [`exit`].
+/// Prints raw bytes like [`bytes`], but returns errors, so that the caller can clean up before it calls [`exit`].
 pub(super) fn try_bytes(bytes: &[u8]) -> io::Result<()> {
     stdout().write_all(bytes).and_then(|()| stdout().flush())
 }
 
-/// Ends the process, since its output has failed with this error.
+/// Exits the process after a write to standard output has failed. A closed pipe counts as success.
 pub(super) fn exit(error: &io::Error) -> ! {
     if error.kind() == ErrorKind::BrokenPipe {
         std::process::exit(0);
@@ -75,19 +77,19 @@ pub(super) fn exit(error: &io::Error) -> ! {
     std::process::exit(1)
 }
 
-/// The text of a key or a value, if it needs no escapes.
+/// Returns a key or value as text, or `None` if it needs escapes.
 pub fn plain(bytes: &[u8]) -> Option<&str> {
     str::from_utf8(bytes).ok().filter(|text| !text.contains(char::is_control))
 }
 
-/// A key or a value with the escapes that `ctl load` reads, for all control characters too.
+/// Escapes a key or value in the format that `ctl load` reads, including all control characters.
 pub fn escape(bytes: &[u8]) -> String {
     replace_controls(&rows::escape(bytes), |control| {
         control.to_string().bytes().map(|byte| format!("\\x{byte:02x}")).collect::<Vec<_>>().concat()
     })
 }
 
-/// [`line()`], as `println`.
+/// Prints a message through [`line()`], with the syntax of `println!`.
 macro_rules! print_line {
     ($($line:tt)*) => { $crate::cli::out::line(format_args!($($line)*)) };
 }

@@ -1,4 +1,4 @@
-//! The mistakes in `host` and `peers` that only the names of this machine show.
+//! Detects mistakes in `host` and `peers` that only show up when the names are resolved on this machine.
 
 use std::{net::IpAddr, time::Duration};
 
@@ -7,15 +7,15 @@ use tokio::{net::lookup_host, time::timeout};
 
 use crate::config::{Config, host_port};
 
-/// The time for a name server.
+/// The timeout of a DNS lookup.
 const LOOKUP_MAX: Duration = Duration::from_secs(2);
 
-/// The address that Debian and Ubuntu give the machine's own name in /etc/hosts.
+/// The loopback address that Debian and Ubuntu assign to the machine's own host name in `/etc/hosts`.
 const DEBIAN: [u8; 4] = [127, 0, 1, 1];
 
 const REMEDY: &str = "Give that name the machine's own address in /etc/hosts, or set bind to 0.0.0.0";
 
-/// A sentence about the likely mistake, with its remedy.
+/// Returns a warning that describes the likely mistake and its fix, or `None` if the addresses look right.
 pub async fn doubt(config: &Config) -> Option<String> {
     let urls = config.prophet.external_etcd.iter().chain(&config.prophet.embed_etcd.join);
     let peers: Vec<_> = urls.filter_map(|url| host_port(url).ok()).collect();
@@ -37,9 +37,9 @@ pub async fn doubt(config: &Config) -> Option<String> {
         return None;
     }
     let found = join_all(peers.iter().map(|peer| resolve(peer))).await;
-    // A name that has not resolved in time says nothing of its machine.
+    // Skip this check if the node's own name did not resolve in time, since its machine is then unknown.
     if is_store && !own.is_empty() {
-        // A host with an address of its own may be a further node on a member's machine.
+        // A host with its own distinct address may be a deliberate second node on the machine of a Prophet member.
         let is_local = |ip: &IpAddr| !ip.is_loopback() && std::net::UdpSocket::bind((*ip, 0)).is_ok();
         let is_own = |ip: &IpAddr| own.contains(ip) || own.iter().all(IpAddr::is_loopback) && is_local(ip);
         if let Some((peer, _)) = peers.iter().zip(&found).find(|(_, ips)| ips.iter().any(is_own)) {
@@ -50,7 +50,8 @@ pub async fn doubt(config: &Config) -> Option<String> {
             ));
         }
     }
-    // A peer's name may not resolve yet.
+    // A peer's name may not resolve yet. Such a peer counts as remote only if this node binds Debian's placeholder
+    // address.
     let is_distant =
         |ips: &Vec<IpAddr>| if ips.is_empty() { bound.contains(&DEBIAN.into()) } else { !is_loopback(ips) };
     (is_loopback(&bound) && found.iter().any(is_distant)).then(|| {
@@ -63,13 +64,13 @@ pub async fn doubt(config: &Config) -> Option<String> {
     })
 }
 
-/// The IP addresses of `host:port`; none if the name does not resolve in time.
+/// Resolves `host:port` to IP addresses. Returns an empty list if the lookup fails or times out.
 pub async fn resolve(address: &str) -> Vec<IpAddr> {
     let found = timeout(LOOKUP_MAX, lookup_host(address)).await.ok().and_then(Result::ok);
     found.into_iter().flatten().map(|socket| socket.ip()).collect()
 }
 
-/// A node binds the first address of a name.
+/// Returns whether the first of `ips` is a loopback address. Only the first matters, because a node binds that one.
 fn is_loopback(ips: &[IpAddr]) -> bool {
     ips.first().is_some_and(IpAddr::is_loopback)
 }

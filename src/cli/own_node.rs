@@ -1,11 +1,11 @@
-//! The node of this container, for a `ctl` that names none. The image's health check cannot know the node's port or
-//! its certificates, so they are taken from the node's own command line and configuration.
+//! Finds the node in this container, for a `ctl` that is given no `--node`. The image's health check cannot know the
+//! node's port or certificates, so both are taken from the node's own command line and configuration.
 
 use std::{fs, path::Path};
 
 use crate::{config::Config, env::real::TlsFiles};
 
-/// The arguments of each process of this program in the container, the oldest first.
+/// Returns the arguments of each `matrixkv` process in the container, in PID order.
 pub fn command_lines() -> Vec<Vec<String>> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let mut pids: Vec<u32> = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
@@ -15,22 +15,23 @@ pub fn command_lines() -> Vec<Vec<String>> {
     lines.filter(|line| line.first().is_some_and(|program| Path::new(program).ends_with("matrixkv"))).collect()
 }
 
-/// The way to a node.
+/// The address and TLS files with which `ctl` can connect to the local node.
 pub struct OwnNode {
     pub address: String,
     pub tls: Option<TlsFiles>,
 }
 
 impl OwnNode {
-    /// The way to the node with this configuration, whose HTTP API is bound to `bound`.
+    /// Derives the connection details from the node's configuration, and from the address `bound` on which its HTTP API
+    /// listens.
     pub fn new(config: &Config, bound: &str) -> Option<OwnNode> {
         let security = config.security.clone();
         let tls = security.ca_path.map(|ca| TlsFiles { ca, own: security.cert_path.zip(security.key_path) });
         let (host, port) = bound.rsplit_once(':')?;
         let host = match host {
-            // The certificate has the name by which others reach the node.
+            // With TLS, use the advertised name, since that is the one in the node's certificate.
             "0.0.0.0" | "[::]" if tls.is_some() => config.addr_advertise_client.rsplit_once(':')?.0,
-            // `[::]` takes IPv4 too, and a container may have no `[::1]`.
+            // `[::]` also accepts IPv4, and a container may not have `[::1]`.
             "0.0.0.0" | "[::]" => "127.0.0.1",
             host => host,
         };

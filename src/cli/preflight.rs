@@ -1,8 +1,8 @@
-//! Tries what a start needs beside a valid file: certificates, addresses and the data folder. It changes no data, and
-//! disturbs no node that runs.
+//! Checks what a node needs to start besides a valid configuration file: certificates, addresses and the data
+//! directory. The checks change no data, and do not disturb a running node.
 //!
-//! A file is often checked on another machine, by another user, or while its node runs. An obstacle that this would
-//! explain is a warning, and any other one is an error.
+//! A file is often checked on another machine, by another user, or while its node is running. A failure that this could
+//! explain is a warning, and any other failure is an error.
 
 use std::{fs, io, net::SocketAddr, path::Path, time::Duration};
 
@@ -23,15 +23,15 @@ use crate::{
     node,
 };
 
-/// The time for a name server.
+/// The timeout for resolving and binding an address.
 const LOOKUP_MAX: Duration = Duration::from_secs(2);
 
-/// The result of the checks.
+/// The errors and warnings of the preflight checks.
 #[derive(Default)]
 pub struct Findings {
-    /// The node would not start.
+    /// Problems that would prevent the node from starting.
     pub errors: Vec<String>,
-    /// The node would start with a risk, or it would not start here and now.
+    /// Risks that would not prevent a start, and failures that may be specific to this machine, user or moment.
     pub warnings: Vec<String>,
 }
 
@@ -47,11 +47,12 @@ pub async fn preflight(config: &Config) -> Findings {
 }
 
 impl Findings {
+    /// Records a failure as a warning, because it may be specific to this machine, user or moment.
     fn not_here(&mut self, why: String) {
         self.warnings.push(format!("a start here and now would fail: {why}"));
     }
 
-    /// The configuration does not have `--addr`, so its default counts.
+    /// Checks the security settings. `--addr` is not part of the configuration, so its default is assumed.
     async fn security(&mut self, config: &Config) {
         let mut config = config.clone();
         config.http_address.get_or_insert_with(|| "127.0.0.1:8080".into());
@@ -108,18 +109,20 @@ impl Findings {
     }
 }
 
-/// The first socket address of `address` that can be bound. The socket never listens, so a node can start meanwhile.
+/// Binds `address`, and returns the first socket address that works. The socket never listens, so it does not prevent a
+/// node from starting at the same time.
 async fn bind(address: &str) -> io::Result<SocketAddr> {
     timeout(LOOKUP_MAX, bind_socket(address)).await??.local_addr()
 }
 
-/// Two spellings of one address pass the check of the file, as `localhost` and `127.0.0.1` do.
+/// Returns whether two socket addresses are the same. Validating the file cannot catch different spellings of one
+/// address, such as `localhost` and `127.0.0.1`.
 fn collide(one: SocketAddr, other: SocketAddr) -> bool {
     one.port() == other.port() && one.ip().to_canonical() == other.ip().to_canonical()
 }
 
-/// Makes and removes an empty folder in `folder`, or in the nearest one above it that exists. Modes do not show what
-/// root may do, or whether a file system takes folders.
+/// Tests for write access by creating and removing an empty directory in `folder`, or in its nearest existing ancestor.
+/// Permission bits do not reveal what root may do, or whether the file system allows new directories.
 fn try_writing(folder: &Path) -> io::Result<()> {
     let folder = std::path::absolute(folder)?;
     let is_missing = |path: &&Path| path.symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound);

@@ -1,10 +1,11 @@
-//! `MATRIXKV_RUN_AS=UID:GID`: a node that root starts gives its data folder to that user, and goes on as that user.
+//! `MATRIXKV_RUN_AS=UID:GID`: a node that is started as root transfers its data directory to that user, and then runs
+//! as that user.
 //!
-//! Docker creates the missing folder of a bind mount for root. Other images hand it over in a shell script, and ours
-//! may have no shell.
+//! Docker creates the missing directory of a bind mount with root as its owner. Other images change the owner in a
+//! shell script, but ours may have no shell.
 //!
-//! Under `--cap-drop ALL` root can neither change owners nor become another user, and cannot read the user's files. A
-//! set-user-ID program of the image needs no capability for that.
+//! Under `--cap-drop ALL`, root cannot change owners, switch users, or read the user's files. The image therefore has a
+//! set-user-ID helper, which needs no capability to switch.
 
 use std::{
     env, fs, io,
@@ -22,32 +23,34 @@ use crate::{
 };
 
 const VARIABLE: &str = "MATRIXKV_RUN_AS";
-/// The bit of a mode that marks a folder of all users, such as `/tmp`.
+/// The sticky bit, which marks a directory that all users share, such as `/tmp`.
 const STICKY: u32 = 0o1000;
 
-/// The image's program that belongs to its user, and starts the node as that user. See `docker/as-user.c`.
+/// The image's set-user-ID helper, which is owned by the node's user and starts the node as that user. See
+/// `docker/as-user.c`.
 const AS_USER: &str = "/usr/local/libexec/matrixkv-as-user";
 
-/// Gives `dir_data` to the user of the variable, and then does as [`exec_as_user`].
+/// Transfers `dir_data` to the user in `MATRIXKV_RUN_AS`, and then calls [`exec_as_user`].
 pub fn switch_user(dir_data: &Path) -> Result<Option<String>, String> {
     if let Some((user, group)) = pending()? {
-        // The folder may be usable all the same, as on a share without owners. If it is not, the node reports that.
+        // Ignore errors: the directory may be usable anyway, as on a network share without owners. If it is not, the
+        // node reports that.
         let _ = hand_over(dir_data, user, group);
     }
     exec_as_user(dir_data)
 }
 
-/// The user and the group to switch to, if this process still runs as root.
+/// Returns the UID and GID to switch to, if this process still runs as root.
 fn pending() -> Result<Option<(u32, u32)>, String> {
     Ok(wanted()?.filter(|(user, _)| *user != 0 && rustix::process::geteuid().is_root()))
 }
 
-/// Starts this program again as the user of the variable. Returns only if it goes on as it is, perhaps with a warning,
-/// or with an error.
+/// Re-executes this program as the user in `MATRIXKV_RUN_AS`. Returns `Ok` only if the process continues as its current
+/// user, with a warning if a switch was wanted but not possible.
 pub fn exec_as_user(dir_data: &Path) -> Result<Option<String>, String> {
     let Some((user, group)) = pending()? else { return Ok(None) };
     let program = env::current_exe().map_err(|error| format!("this program's own path: {error}"))?;
-    // A new program, since a change of the user would not reach the threads that run already.
+    // Switch by `exec`, since changing the user in place would not affect threads that are already running.
     let error = Command::new(program).args(env::args_os().skip(1)).uid(user).gid(group).exec();
     let cause = format!("{VARIABLE}: cannot become the user {user}: {error}");
     let remedy = format!("Start the container with --user {user}:{group}");
@@ -55,7 +58,7 @@ pub fn exec_as_user(dir_data: &Path) -> Result<Option<String>, String> {
         return Err(format!("{cause}. {remedy}"));
     }
     let owner = |path: PathBuf| fs::metadata(path).map(|found| found.uid());
-    // Files that root has made on an earlier start must stay usable.
+    // Stay root if root created the files at an earlier start, so that they remain usable.
     let is_of_root = owner(dir_data.join("LOCK")).or_else(|_| owner(dir_data.into())).is_ok_and(|owner| owner == 0);
     if !is_of_root && owner(AS_USER.into()).is_ok_and(|owner| owner == user) && may_gain_privileges() {
         let error = Command::new(AS_USER).args(env::args_os().skip(1)).exec();
@@ -67,12 +70,12 @@ pub fn exec_as_user(dir_data: &Path) -> Result<Option<String>, String> {
     }
 }
 
-/// False under `no-new-privileges`, where a set-user-ID program has no effect.
+/// Returns false under `no-new-privileges`, where the set-user-ID bit has no effect.
 fn may_gain_privileges() -> bool {
     fs::read_to_string("/proc/self/status").is_ok_and(|status| !status.contains("NoNewPrivs:\t1"))
 }
 
-/// The user and the group that the variable names.
+/// Parses the UID and GID from `MATRIXKV_RUN_AS`, or returns `None` if the variable is unset or empty.
 pub fn wanted() -> Result<Option<(u32, u32)>, String> {
     let Some(text) = env::var_os(VARIABLE).filter(|text| !text.is_empty()) else { return Ok(None) };
     let parts = text.to_str().and_then(|text| text.split_once(':'));
@@ -80,7 +83,7 @@ pub fn wanted() -> Result<Option<(u32, u32)>, String> {
     ids.map(Some).ok_or_else(|| format!("{VARIABLE} = {text:?}: expected UID:GID, as in 10001:10001"))
 }
 
-/// Changes the owner of the folder and of a node's files in it. Other files keep theirs.
+/// Changes the owner of the data directory and of the node's own files in it. Other files are left alone.
 fn hand_over(folder: &Path, user: u32, group: u32) -> std::io::Result<()> {
     super::runtime().block_on(async { RealEnv::new().disk().create_dir(folder) })?;
     for entry in fs::read_dir(folder)? {

@@ -30,10 +30,10 @@ use crate::{
     types::ClusterVersion,
 };
 
-/// The time for the node's own tasks when it ends.
+/// How long to wait for the runtime's remaining tasks when the node exits.
 const ENDING_MAX: Duration = Duration::from_millis(500);
 
-/// Runs the node. Exit code 0 if it was stopped, 1 if it could not start or had to end.
+/// Runs a node. The exit code is 0 after a requested shutdown, and 1 if the node could not start or failed.
 pub fn serve(args: NodeArgs, log: &Log) -> ExitCode {
     std::panic::set_hook(Box::new(log_panic));
     if args.die_with_parent
@@ -104,17 +104,18 @@ pub fn serve(args: NodeArgs, log: &Log) -> ExitCode {
             ExitCode::FAILURE
         }
         Err(Ended::Failed(error)) => {
-            // `eprintln` would wait, and panic if standard error cannot be written.
+            // Log the error instead of using `eprintln`, which could block, and panics if standard error is not
+            // writable.
             tracing::error!("this node ends: {error}");
             ExitCode::FAILURE
         }
     }
 }
 
-/// The reason why a node has ended by itself.
+/// The reason why a node exited without being asked to.
 enum Ended {
     Failed(String),
-    /// See [`NodeError::Damaged`].
+    /// A data file is corrupt, and the process should restart itself. See [`NodeError::Damaged`].
     Damaged(String),
 }
 
@@ -124,8 +125,8 @@ impl From<String> for Ended {
     }
 }
 
-/// Runs this program again in the same process, so that a repair needs no supervisor. That also ends all threads, and
-/// closes the files that they hold. It returns only with an error.
+/// Re-executes this program in the same process, so that a repair needs no supervisor. `exec` also terminates all
+/// threads and closes their files. Returns only on failure.
 fn start_again(log: &Log) -> std::io::Error {
     log.flush();
     let mut args = std::env::args_os();
@@ -135,8 +136,8 @@ fn start_again(log: &Log) -> std::io::Error {
     }
 }
 
-/// Takes as many file descriptors as the system gives. If those are few, the node accepts fewer connections and
-/// watchers, so that clients leave some to other nodes and to the disk.
+/// Raises the file descriptor limit to its hard limit. If that is low, reduces the limits on connections and watchers,
+/// so that clients leave enough descriptors for peers and data files.
 fn raise_descriptors(config: &mut Config) {
     let limit = rustix::process::getrlimit(Resource::Nofile);
     let most = limit.maximum.unwrap_or(u64::MAX);
@@ -171,8 +172,8 @@ fn log_panic(panic: &std::panic::PanicHookInfo) {
     tracing::error!("panicked at {}: {}{trace}", place.unwrap_or_default(), why.unwrap_or("no reason was given"));
 }
 
-/// Drops the remaining tasks. Their connections close at once, even if a thread hangs in the kernel and the process
-/// cannot end yet.
+/// Shuts the runtime down, dropping the remaining tasks. Their connections close immediately, even if a thread is stuck
+/// in the kernel and the process cannot exit yet.
 fn end(runtime: tokio::runtime::Runtime) {
     runtime.shutdown_timeout(ENDING_MAX);
 }
@@ -184,7 +185,7 @@ async fn run(options: NodeOptions, protection: Protection, fault_hook: Option<So
     tokio::spawn(async move {
         next_signal().await;
         stop.raise();
-        // A second signal ends the process at once.
+        // A second signal skips the graceful shutdown.
         next_signal().await;
         std::process::exit(1);
     });
@@ -197,7 +198,7 @@ async fn run(options: NodeOptions, protection: Protection, fault_hook: Option<So
         let opened = hook::open(env.clone(), links, address, &options.config, stopped.clone()).await;
         opened.map_err(|error| format!("--fault-hook: {error}"))?;
     }
-    // On the main thread, which no system call of the node can hold up.
+    // Run this on the main thread, which none of the node's system calls can block.
     let running = AssertUnwindSafe(matrixkv_real::run_node(env.clone(), options, stopped.clone())).catch_unwind();
     let panicked = tokio::select! {
         biased;
@@ -210,12 +211,12 @@ async fn run(options: NodeOptions, protection: Protection, fault_hook: Option<So
         },
         task = env.panicked() => task,
     };
-    // Without this task some requests would wait for ever, so the node ends.
+    // Exit, because some requests would hang forever without the task that panicked.
     Err(format!("the task {panicked:?} has panicked; this is a bug, please report it").into())
 }
 
-/// SIGHUP would end the process without a line in the log, and systemd counts that as a clean exit. Administrators
-/// and logrotate send it to have files read again.
+/// Logs and ignores SIGHUP, which administrators and logrotate send to make a daemon reload its files. By default the
+/// signal would terminate the process without a log line, and systemd would count that as a clean exit.
 fn survive_hangups() {
     let mut hangups = signal(SignalKind::hangup()).expect("signals can be listened to");
     tokio::spawn(async move {

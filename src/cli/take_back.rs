@@ -1,4 +1,4 @@
-//! `matrixkv take-back`: puts the files that a stopped node has set aside into use again.
+//! `matrixkv take-back`: puts the quarantined files of a stopped node back into use.
 
 use std::{path::PathBuf, process::ExitCode};
 
@@ -23,7 +23,7 @@ pub struct TakeBackArgs {
     pub stopped: Vec<String>,
 }
 
-/// Takes the files back, or prints the reason against it.
+/// Runs `matrixkv take-back`, and prints the result or the reason why it was refused.
 pub fn take_back(args: TakeBackArgs) -> ExitCode {
     match run(args) {
         Ok(TakenBack { store, displaced }) => {
@@ -45,7 +45,7 @@ fn run(args: TakeBackArgs) -> Result<TakenBack, String> {
         let env = RealEnv::connected(None, security::read_tls(&mut config.clone())?);
         matrixkv_real::take_back(env, config, args.stopped).await
     });
-    // A thread may still wait for a name server.
+    // Do not wait for the runtime's threads: one may still be blocked in a DNS lookup.
     runtime.shutdown_background();
     taken
 }

@@ -1,4 +1,4 @@
-//! Values of options, as people write them.
+//! Parsers for the values of command-line options.
 
 use std::{path::Path, time::Duration};
 
@@ -10,29 +10,30 @@ use crate::{
 /// The default port of a node's HTTP address.
 pub(super) const PORT: u16 = 8080;
 
-/// A duration with its unit, or a number of seconds.
+/// Parses a duration with a unit, or a plain number of seconds.
 pub(super) fn duration(text: &str) -> Result<Duration, String> {
     text.parse().map(Duration::from_secs).or_else(|_| read_duration(text))
 }
 
-/// As [`duration`], in whole seconds.
+/// Parses a [`duration`] that must be a whole number of seconds, and returns that number.
 pub(super) fn seconds(text: &str) -> Result<u64, String> {
     let duration = duration(text)?;
     (duration.subsec_nanos() == 0).then_some(duration.as_secs()).ok_or_else(|| "expected whole seconds".into())
 }
 
-/// A size with its unit, or a number of bytes.
+/// Parses a size with a unit, or a plain number of bytes.
 pub(super) fn size(text: &str) -> Result<u64, String> {
     text.parse().ok().or_else(|| parse_size(text)).ok_or_else(|| "expected bytes, or a size such as 64MB".into())
 }
 
-/// The value of `--shard-capacity`.
+/// Parses the value of `--shard-capacity`, and checks its range.
 pub(super) fn shard_capacity(text: &str) -> Result<u64, String> {
     let (bytes, valid) = (size(text)?, SHARD_CAPACITY_MIN..=SHARD_CAPACITY_MAX);
     if valid.contains(&bytes) { Ok(bytes) } else { Err(format!("{bytes} is not in {valid:?}")) }
 }
 
-/// The token itself, or the one in the file of `file:PATH`. `$(cat FILE)` leaves a mark and a CR around a token.
+/// Parses a token, or reads it from a file if `text` is `file:PATH`. Strips a byte order mark and whitespace, such as
+/// the CR that `$(cat FILE)` leaves behind.
 pub(super) fn token(text: &str) -> Result<String, String> {
     let read = |path: &str| text::read(Path::new(path)).map_err(|error| format!("the token in {path}: {error}"));
     let text = text.strip_prefix("file:").map_or_else(|| Ok(text.to_owned()), read)?;
@@ -40,7 +41,7 @@ pub(super) fn token(text: &str) -> Result<String, String> {
     if token.contains(['\r', '\n']) { Err("a token is one line".into()) } else { Ok(token.to_owned()) }
 }
 
-/// The `host:port` of a node that is given so, without its port, or as a URL. A `token@` before the host stays.
+/// Normalizes a node address, given as `host`, `host:port` or a URL, to `host:port`. A `token@` prefix is preserved.
 pub(super) fn node(text: &str, has_tls: bool) -> Result<String, String> {
     let (scheme, rest) = text.trim().split_once("://").unwrap_or(("", text.trim()));
     let port = match scheme.to_ascii_lowercase().as_str() {

@@ -1,14 +1,14 @@
-//! Finds out whether a directory will be lost with its container, or at a reboot.
+//! Detects whether a directory would be lost at a reboot, or when its container is removed.
 
 use std::{
     fmt, fs,
     path::{self, Path, PathBuf},
 };
 
-/// Files that Docker and Podman put into each container.
+/// Marker files that Docker and Podman create in every container.
 const CONTAINER_MARKS: [&str; 2] = ["/.dockerenv", "/run/.containerenv"];
 
-/// The reason why the files in a directory will not last.
+/// The reason why the files in a directory are not durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Volatile {
     Memory,
@@ -19,7 +19,7 @@ pub enum Volatile {
 }
 
 impl Volatile {
-    /// The end of a sentence about the directory.
+    /// Returns the reason as a phrase that follows the directory's name in a sentence.
     pub fn reason(self) -> &'static str {
         match self {
             Volatile::Memory => "is in memory, and will not outlive a reboot or its container",
@@ -30,7 +30,7 @@ impl Volatile {
         }
     }
 
-    /// The warning for a node with this data directory.
+    /// Returns the warning for a node whose data directory is `dir_data`.
     pub fn warning(self, dir_data: &Path) -> String {
         format!("dir-data = {dir_data:?} {self}. To keep the data, name a folder on a disk or on a mounted volume")
     }
@@ -42,16 +42,16 @@ impl fmt::Display for Volatile {
     }
 }
 
-/// The mounts that this process sees. The directories that its methods take need not exist yet.
+/// The mount table of this process. Directories passed to its methods need not exist yet.
 pub struct Mounts {
-    /// The text of `/proc/self/mountinfo`.
+    /// The content of `/proc/self/mountinfo`.
     mountinfo: String,
     has_container_mark: bool,
 }
 
-/// A line of `/proc/self/mountinfo`.
+/// A parsed line of `/proc/self/mountinfo`.
 struct Mount<'a> {
-    /// The folder of the file system that is mounted.
+    /// The directory within the source file system that is mounted at `point`.
     root: &'a str,
     point: PathBuf,
     kind: &'a str,
@@ -65,11 +65,12 @@ impl Mounts {
         }
     }
 
-    /// The reason why the files in `directory` will not last, if there is one.
+    /// Returns why the files in `directory` are not durable, or `None` if they appear to be.
     pub fn volatility(&self, directory: &Path) -> Option<Volatile> {
         let directory = resolved(directory)?;
         let (mount, top) = (self.mount_of(&directory)?, self.mount_of(Path::new("/"))?);
-        // A machine that was made from an image has the mark too, and a whole disk as its root.
+        // The marker file is not enough: a machine that was built from a container image has it too, but its root is a
+        // whole disk.
         let is_container =
             top.kind.contains("overlay") || self.has_container_mark && (top.root != "/" || top.kind == "zfs");
         let tmp = Path::new("/tmp");
@@ -88,26 +89,26 @@ impl Mounts {
         }
     }
 
-    /// The mount point of the file system that has `directory`.
+    /// Returns the mount point of the file system that contains `directory`.
     pub fn point_of(&self, directory: &Path) -> Option<PathBuf> {
         Some(self.mount_of(&resolved(directory)?)?.point)
     }
 
     fn mount_of(&self, directory: &Path) -> Option<Mount<'_>> {
         let above = self.mountinfo.lines().filter_map(Mount::parse).filter(|mount| directory.starts_with(&mount.point));
-        // The last of equal mount points hides the others.
+        // Among equal mount points, `max_by_key` picks the last, which hides the earlier ones.
         above.max_by_key(|mount| mount.point.components().count())
     }
 }
 
-/// The absolute path of `folder` without links, as far as it exists.
+/// Makes `folder` absolute, and resolves the symbolic links in the part of the path that exists.
 fn resolved(folder: &Path) -> Option<PathBuf> {
     let folder = path::absolute(folder).ok()?;
     folder.ancestors().find_map(|above| Some(above.canonicalize().ok()?.join(folder.strip_prefix(above).ok()?)))
 }
 
 impl Mount<'_> {
-    /// From a line such as `36 25 8:1 /srv/a /data rw shared:1 - ext4 /dev/sda1 rw`.
+    /// Parses a line such as `36 25 8:1 /srv/a /data rw shared:1 - ext4 /dev/sda1 rw`.
     fn parse(line: &str) -> Option<Mount<'_>> {
         let (places, source) = line.split_once(" - ")?;
         let mut places = places.split(' ').skip(3);
@@ -116,7 +117,7 @@ impl Mount<'_> {
         Some(Mount { root, point: point.into(), kind: source.split(' ').next()? })
     }
 
-    /// The name of an anonymous volume of Docker is 64 random digits.
+    /// Returns whether this is an anonymous Docker volume, whose name is 64 random hexadecimal digits.
     fn is_anonymous_volume(&self) -> bool {
         let name = self.root.strip_suffix("/_data").and_then(|path| path.rsplit('/').next()).unwrap_or_default();
         name.len() == 64 && name.bytes().all(|digit| digit.is_ascii_hexdigit())

@@ -1,4 +1,4 @@
-//! The command line of `ctl`.
+//! The command-line arguments of `ctl`. The doc comments in this file are the help text.
 
 use std::path::PathBuf;
 
@@ -7,7 +7,7 @@ use clap::{Args, Command, Subcommand, ValueEnum};
 use super::{backup::BackupArgs, etcd::EtcdCommand, help, keys::KeyCommand, restore::RestoreArgs, user::UserCommand};
 use crate::cli::values;
 
-/// Sets the options of all commands apart from those of one.
+/// The `--help` heading that separates the global options from those of a single command.
 const GLOBAL: &str = "Options of all commands";
 
 /// The options of `ctl`.

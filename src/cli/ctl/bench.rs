@@ -1,10 +1,10 @@
-//! `ctl bench`: writes and reads random keys for some time, and reports how long requests took, also writes during a
-//! split.
+//! `ctl bench`: writes and reads random keys for a given time and reports latencies, with separate figures for writes
+//! during shard splits.
 //!
-//! A refused request is tried again at once, and so is one with an unknown outcome, in its client session. The time of
-//! a request runs from the moment when it was due to its success, so a shard without a leader shows as one long write,
-//! and with a fixed rate as many. `/shards` shows a split a little late, so a write counts for it if it was under way
-//! in the second before.
+//! A rejected request is retried immediately. A write with an unknown outcome is retried too, within its client
+//! session. Latency is measured from a request's scheduled start to its success, so a leaderless shard shows up as one
+//! slow write, or as many if the rate is fixed. `/shards` reports a split with some delay, so a write is attributed to
+//! a split if it was in flight during the second before the split was observed.
 
 use std::{
     sync::{
@@ -31,45 +31,47 @@ use crate::{
     types::{Instant, Rng},
 };
 
-/// The interval at which the shards are looked at.
+/// The interval at which `/shards` is polled for splits.
 const LOOK_PAUSE: Duration = Duration::from_millis(50);
-/// A split may have happened this long before it shows.
+/// How long a split may take to show up in `/shards`.
 const SEEN_LATE: Duration = Duration::from_secs(1);
-/// The bench fails if a request is not served for this long.
+/// How long a request is retried before the benchmark fails.
 const GIVE_UP: Duration = Duration::from_secs(5 * 60);
 
-/// The options of a run.
+/// The options of a benchmark run.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Load {
     pub clients: usize,
     pub keys: u64,
     pub value_bytes: usize,
     pub duration: Duration,
-    /// Requests a second of all clients, if they are not to ask as fast as they can.
+    /// The total requests per second of all clients, or `None` to send as fast as possible.
     pub rate: Option<u64>,
-    /// Of a hundred requests so many are reads.
+    /// The percentage of requests that are reads.
     pub reads: u64,
 }
 
 impl Load {
-    /// The time between two requests of a client.
+    /// Returns the time between two requests of one client, or zero if the rate is unlimited.
     fn interval(&self) -> Duration {
         self.rate.map_or(Duration::ZERO, |rate| Duration::from_secs_f64(self.clients as f64 / rate as f64))
     }
 }
 
-/// A request that succeeded.
+/// The completion time and latency of a successful request.
 #[derive(Clone, Copy)]
 struct Request {
     end: Instant,
     took: Duration,
 }
 
+/// The results that all clients of a benchmark collect.
 #[derive(Default)]
 struct Found {
     writes: Mutex<Vec<Request>>,
     reads: Mutex<Vec<Request>>,
     failures: Mutex<Vec<Failure>>,
+    /// Set when a client fails, to stop the others.
     is_over: AtomicBool,
 }
 
@@ -100,7 +102,8 @@ pub(super) async fn bench<E: Env>(env: &E, nodes: &[String], load: Load) -> End 
     report(&found, load, tried_again, &splits, [before, after], env.now().since(began))
 }
 
-/// Looks for splits until all writers are done. Gives them, and the shards in the end, of which some may have merged.
+/// Polls for splits until `end`, then waits for all clients to finish. Returns the time and number of the splits that
+/// each poll found, and the final shard count, which also reflects merges.
 async fn watch<E: Env>(
     env: &E,
     nodes: &[String],
@@ -117,24 +120,25 @@ async fn watch<E: Env>(
         known = current;
         env.sleep(LOOK_PAUSE).await;
     }
-    // Resolves when every writer has dropped its end.
+    // `recv` returns once every client has dropped its sender.
     let _ = finished.recv().await;
     (splits, known)
 }
 
 async fn shards<E: Env>(env: &E, nodes: &[String]) -> Result<usize, String> {
     match ask(env, nodes, "GET", "/shards", &[]).await {
-        // The shards are only counted, and this runs beside the clients that are timed.
+        // Skip decoding the shards: only their count matters, and the work would distort the clients' latencies.
         Ok(Answer { status: 200, body, .. }) => Ok(decode::<Shards<IgnoredAny>>(&body)?.all().len()),
         Ok(Answer { status, .. }) => Err(format!("/shards is answered with {status}")),
         Err(error) => Err(error.to_string()),
     }
 }
 
+/// One benchmark client, with one request in flight at a time.
 struct Writer<E: Env> {
     env: E,
     tool: Arc<Tool<E>>,
-    /// Its place among the clients.
+    /// The index of this client, from 0.
     number: usize,
     rng: Rng,
 }
@@ -143,11 +147,11 @@ impl<E: Env> Writer<E> {
     async fn run(mut self, load: Load, end: Instant, found: &Found) {
         let value = "v".repeat(load.value_bytes);
         let (mut writes, mut reads) = (Vec::new(), Vec::new());
-        // The clients' requests are spread over the interval.
+        // Stagger the clients, so that their requests are spread evenly over the interval.
         let mut due = self.env.now() + load.interval().mul_f64(self.number as f64 / load.clients as f64);
         while self.env.now() < end && !found.is_over.load(Ordering::Relaxed) {
             due = if load.rate.is_some() { due + load.interval() } else { self.env.now() };
-            // Even a sleep of no time would last until the timer's next millisecond.
+            // Avoid a zero-length sleep, which would still last until the timer's next millisecond tick.
             if due > self.env.now() {
                 self.env.sleep(due.since(self.env.now())).await;
             }
@@ -166,9 +170,9 @@ impl<E: Env> Writer<E> {
         found.reads.lock().expect("no holder panics").extend(reads);
     }
 
-    /// Writes `value`, or without one reads the key.
+    /// Writes `value` to `key`, or reads `key` if `value` is `None`.
     async fn ask(&self, key: &str, value: Option<&str>) -> Result<(), Failure> {
-        // These requests can share batches.
+        // Setting `key` allows the client to batch this request with others.
         let path = key_path(key.as_bytes());
         let get = tool::Request { key: Some(key.as_bytes()), ..tool::Request::get(&path) };
         let answer = match value {
@@ -232,7 +236,8 @@ fn report(
     End::Done
 }
 
-/// Prints a line that begins with `label`; in JSON an object of this `kind`.
+/// Prints the latency percentiles of `requests`: as a line that starts with `label`, or as a JSON object of this
+/// `kind`.
 fn print_latencies(kind: &str, label: &str, requests: &[Request]) {
     let mut times: Vec<Duration> = requests.iter().map(|request| request.took).collect();
     times.sort();

@@ -1,20 +1,20 @@
-//! Records of CSV, as RFC 4180 has them, with any separator.
+//! A parser for CSV records (RFC 4180) with any separator.
 //!
-//! The crate `csv` takes a quote that is never closed for a field that reaches to the end of the file. A load would
-//! then lose all further keys silently, so this reader refuses it.
+//! The `csv` crate treats an unclosed quote as a field that extends to the end of the file. A load would then silently
+//! lose all remaining keys, so this parser rejects such a file.
 
-/// The place within a field.
+/// The parser's state within the current field.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum Place {
     #[default]
     Start,
     Bare,
     Quoted,
-    /// Behind a quote in a quoted field: it ends the field, unless another one follows.
+    /// Just after a quote inside a quoted field. The quote closes the field, unless a second quote follows.
     Closed,
 }
 
-/// A record that is being read.
+/// A partially parsed CSV record, which may span several lines.
 #[derive(Default)]
 pub(super) struct Record {
     fields: Vec<String>,
@@ -23,7 +23,8 @@ pub(super) struct Record {
 }
 
 impl Record {
-    /// Takes a line with its end. Gives the fields, unless a quoted one goes on in the next line.
+    /// Parses one line, including its terminator. Returns the record's fields, or `None` if a quoted field continues on
+    /// the next line.
     pub fn push(&mut self, line: &str, separator: char) -> Result<Option<Vec<String>>, String> {
         for letter in line.chars() {
             self.place = match (self.place, letter) {
@@ -43,7 +44,7 @@ impl Record {
         Ok(Some(std::mem::take(self).fields))
     }
 
-    /// Whether a quoted field waits for its closing quote.
+    /// Returns whether the parser is inside a quoted field that has not been closed yet.
     pub fn is_open(&self) -> bool {
         self.place == Place::Quoted
     }
@@ -59,7 +60,7 @@ impl Record {
     }
 }
 
-/// Those of `candidates` that stand in `line` outside of quotes.
+/// Returns the `candidates` that occur in `line` outside of quotes.
 pub(super) fn separators(line: &str, candidates: &[char]) -> Vec<char> {
     let outside = |separator: &char| line.split('"').step_by(2).any(|part| part.contains(*separator));
     candidates.iter().copied().filter(outside).collect()

@@ -1,12 +1,13 @@
-//! `ctl backup --at`: waits for a time of day, for a container that has no cron.
+//! `ctl backup --at`: waits for a time of day, so that a container needs no cron.
 
 use std::time::{Duration, SystemTime};
 
 const DAY: u64 = 86_400;
-/// The wall clock is read at this interval, since a sleep does not count the time for which a machine is suspended.
+/// The interval at which the wall clock is checked. One long sleep would not count the time that the machine is
+/// suspended.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
 
-/// The seconds since midnight of `HH:MM`.
+/// Parses `HH:MM` into seconds since midnight.
 pub(super) fn time_of_day(text: &str) -> Result<u64, &'static str> {
     let number = |digits: &str, end: u8| digits.parse::<u8>().ok().filter(|number| *number < end).map(u64::from);
     let time =
@@ -14,13 +15,14 @@ pub(super) fn time_of_day(text: &str) -> Result<u64, &'static str> {
     time.ok_or("expected a time of day in UTC, from 00:00 to 23:59")
 }
 
-/// The first second after `now` that has this `time` of day. A job that restarts at once must not run again.
+/// Returns the next Unix time, in seconds, with this `time` of day. The result is strictly after `now`, so that a job
+/// that restarts immediately does not run twice.
 fn next(now: u64, time: u64) -> u64 {
     let today = now - now % DAY + time;
     if today > now { today } else { today + DAY }
 }
 
-/// Blocks until the next `time` of day.
+/// Blocks until the next occurrence of `time`, given in seconds since midnight UTC.
 #[allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "the command has no runtime yet")]
 pub(super) fn wait_until(time: u64) {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();

@@ -1,4 +1,4 @@
-//! The names of the dated folders in a series of backups, and the moments that can be restored from it.
+//! Names for the dated directories in a backup series, and the points in time to which a series can be restored.
 
 use std::{
     path::Path,
@@ -10,22 +10,22 @@ use crate::{
     text::printable,
 };
 
-/// The moment of a continuous backup that is asked for.
+/// The point in time of a continuous backup that the user wants to restore or verify.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Moment {
     Latest,
-    /// Whole seconds since 1970.
+    /// A Unix time, in whole seconds.
     At(Duration),
 }
 
-/// Reads `latest`, or a time of RFC 3339.
+/// Parses `latest`, or an RFC 3339 timestamp.
 pub(super) fn moment(text: &str) -> Result<Moment, &'static str> {
     if text == "latest" {
         return Ok(Moment::Latest);
     }
     match text.trim().parse::<jiff::Timestamp>() {
         Ok(time) => Ok(Moment::At(Duration::from_secs(time.as_second().try_into().unwrap_or_default()))),
-        // A guess could be hours after the mistake that is to be undone.
+        // Do not guess the time zone: the restore could land hours after the mistake that it is meant to undo.
         Err(_) if text.trim().parse::<jiff::civil::DateTime>().is_ok() => Err(
             "the time has no zone; write it as 2027-01-04T12:50:00Z for UTC, or as 2027-01-04T13:50:00+01:00. `ctl backups` shows the periods that can be restored",
         ),
@@ -33,28 +33,30 @@ pub(super) fn moment(text: &str) -> Result<Moment, &'static str> {
     }
 }
 
-/// The name of a run's folder. The random `salt` keeps two runs apart that begin in the same second.
+/// Returns the directory name for a backup run. The random `salt` distinguishes runs that start in the same second.
 pub(super) fn name_for(sequence: u64, time: Duration, salt: u16) -> String {
     format!("{sequence:06}-{}-{salt:04x}", date(time).replace(['-', ':'], ""))
 }
 
-/// The sequence number in a name that [`name_for`] may have made.
+/// Extracts the sequence number from a directory name, or returns `None` if the name does not look like one from
+/// [`name_for`].
 pub(super) fn sequence_in(name: &str) -> Option<u64> {
     let [sequence, time, _] = name.split('-').collect::<Vec<_>>()[..] else { return None };
     sequence.parse().ok().filter(|_| time.ends_with('Z'))
 }
 
-/// A time since 1970, in the form of RFC 3339.
+/// Formats a Unix time as an RFC 3339 timestamp.
 pub(super) fn date(time: Duration) -> String {
-    // No later date can be written.
+    // The end of the year 9999, the latest time that RFC 3339 can represent.
     const LAST: Duration = Duration::from_secs(253_402_300_799);
     humantime::format_rfc3339_seconds(SystemTime::UNIX_EPOCH + time.min(LAST)).to_string()
 }
 
-/// Refuses a `folder` with a series in the place of a single backup.
+/// Fails if `folder` holds a series of backups, where the caller expects a single backup.
 pub(super) fn refuse_series(storages: &impl Storage, folder: &Path) -> Result<(), String> {
     let names = match storages.names(folder) {
-        // A refusal of S3 is not to be repeated. A folder may be missing, and its user reports its other errors.
+        // Return an S3 error now, so that the rejected request is not repeated. Ignore local errors: the directory may
+        // not exist yet, and the code that uses it reports any other failure.
         Err(error) if storages.is_remote(folder) => return Err(error.to_string()),
         names => names.unwrap_or_default(),
     };

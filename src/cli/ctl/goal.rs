@@ -1,4 +1,4 @@
-//! The effects of commands, and whether the cluster shows them.
+//! The intended effects of administrative commands, and checks for whether the cluster has reached them.
 
 use std::{fmt, time::Duration};
 
@@ -17,7 +17,7 @@ use crate::{
     env::Env,
 };
 
-/// A store with the name of its node.
+/// A store's ID and the name of its node.
 #[derive(Clone)]
 pub(super) struct Store {
     pub id: u64,
@@ -33,25 +33,25 @@ impl fmt::Display for Store {
     }
 }
 
-/// The effect of a command.
+/// The cluster state that an administrative command is meant to bring about.
 pub(super) enum Goal {
-    /// That store leads the shard.
+    /// The replica on `store` is the leader of `shard`.
     Leads { shard: u64, store: Store },
-    /// The shard has a voter on that store.
+    /// `shard` has a voter on `store`.
     Has { shard: u64, store: Store },
-    /// It has no replica there.
+    /// `shard` has no replica on `store`.
     HasNot { shard: u64, store: Store },
-    /// The store holds no replica.
+    /// `store` holds no replicas.
     Empty { store: Store },
-    /// A shard begins at that key, and Prophet knows it.
+    /// A shard starts at `key`, and has been reported to Prophet.
     Begins { key: String },
-    /// A shard has that key, and does not begin there.
+    /// A shard contains `key`, but does not start at it.
     Merged { key: String },
-    /// The store is in that state.
+    /// `store` is in the given state.
     State { store: Store, state: StoreState },
-    /// Each shard has a leader and a majority.
+    /// Every shard has a leader and a quorum.
     Served,
-    /// Prophet has no such member.
+    /// `member` is not a member of Prophet.
     NoMember { member: u64, name: String },
 }
 
@@ -72,7 +72,7 @@ impl fmt::Display for Goal {
 }
 
 impl Goal {
-    /// The shard of the command, if it concerns one.
+    /// Returns the shard that the goal refers to by ID, if any.
     pub fn shard(&self) -> Option<u64> {
         match *self {
             Goal::Leads { shard, .. } | Goal::Has { shard, .. } | Goal::HasNot { shard, .. } => Some(shard),
@@ -82,9 +82,9 @@ impl Goal {
     }
 }
 
-/// Whether the shards leave out some keys.
+/// Returns whether the shards fail to cover the whole key space.
 fn has_gap(known: &Shards) -> bool {
-    // The empty key is both the first start and the last end.
+    // Without a gap, each shard's end is another shard's start. The empty key is both the first start and the last end.
     let ranges = known.all().iter().map(|shard| (shard.range.start_key(), shard.range.end_key()));
     let (mut starts, mut ends): (Vec<_>, Vec<_>) = ranges.unzip();
     starts.sort();
@@ -92,10 +92,11 @@ fn has_gap(known: &Shards) -> bool {
     starts.is_empty() || starts != ends
 }
 
-/// Looks at a cluster, and gives it the commands of `operate.rs`.
+/// A client that inspects a cluster, and sends it the administrative commands in `operate.rs`.
 pub(super) struct Asker<'a, E: Env> {
     pub env: &'a E,
     pub nodes: &'a [String],
+    /// How long to wait for a command to take effect.
     pub patience: Duration,
 }
 
@@ -108,7 +109,7 @@ impl<E: Env> Asker<'_, E> {
         look(self.env, self.nodes, path).await
     }
 
-    /// `None` if the goal is reached, otherwise the present state.
+    /// Returns `None` if the goal is reached, and otherwise a description of the current state.
     pub async fn reached(&self, goal: &Goal) -> Result<Option<String>, Unseen> {
         match goal {
             Goal::Begins { key } => {
@@ -116,7 +117,7 @@ impl<E: Env> Asker<'_, E> {
                 let Some(shard) = known.all().iter().find(|shard| shard.range.begins_at(key)) else {
                     return Ok(Some(format!("no shard begins at {key:?}")));
                 };
-                // Prophet explains a shard once its leader has reported it.
+                // `/explain` succeeds only after the shard's leader has reported the shard to Prophet.
                 let explanation = self.get::<Explained>(&format!("/explain?shard={}", shard.shard_id)).await;
                 Ok(explanation.err().map(|why| format!("Prophet does not know the new shard yet: {why}")))
             }
@@ -163,12 +164,13 @@ impl<E: Env> Asker<'_, E> {
         }
     }
 
+    /// Returns `None` if `store` holds no replicas, and otherwise a description of what is left.
     async fn emptied(&self, store: &Store) -> Result<Option<String>, Unseen> {
         let held = self.shards_on(store).await?.len();
         if held > 0 {
             return Ok(Some(format!("{store} holds {held} replicas")));
         }
-        // No shard has a replica there any more. The store's heartbeats show replicas that it has not destroyed yet.
+        // No shard lists a replica on the store. Its heartbeats may still report replicas that it has yet to destroy.
         let is_heard = |info: &cluster::Store| {
             info.last_heartbeat_ms_ago.is_some() && info.state != StoreState::Down && !info.silent
         };
@@ -176,26 +178,27 @@ impl<E: Env> Asker<'_, E> {
         Ok((own > 0).then(|| format!("{store} still has {own} replicas by its last heartbeat")))
     }
 
-    /// Whether other shards have all keys, so that this one was merged, if it ever was there.
+    /// Returns whether `shard` is absent while other shards cover all keys. If the shard ever existed, it has been
+    /// merged.
     pub async fn is_gone(&self, shard: u64) -> bool {
         self.get::<Shards>("/shards").await.is_ok_and(|known| known.find(shard).is_none() && !has_gap(&known))
     }
 
-    /// The first shard without a leader.
+    /// Returns the first shard that has no leader.
     pub async fn leaderless(&self) -> Result<Option<u64>, Unseen> {
         let known: Shards = self.look("/shards").await?;
         let is_led = |shard: &Shard| shard.replicas.iter().any(|replica| replica.role == ReplicaRole::Leader);
         Ok(known.all().iter().find(|shard| !is_led(shard)).map(|shard| shard.shard_id))
     }
 
-    /// The shards with a replica on that store.
+    /// Returns the IDs of the shards that have a replica on `store`.
     pub async fn shards_on(&self, store: &Store) -> Result<Vec<u64>, Unseen> {
         let known: Shards = self.look("/shards").await?;
         let is_held = |shard: &&Shard| shard.replicas.iter().any(|replica| replica.store_id == store.id);
         Ok(known.all().iter().filter(is_held).map(|shard| shard.shard_id).collect())
     }
 
-    /// The store in `/stores`.
+    /// Returns the entry for `store` in `/stores`.
     async fn info(&self, store: &Store) -> Result<Option<cluster::Store>, Unseen> {
         let Stores { stores, .. } = self.look("/stores").await?;
         Ok(stores.into_iter().find(|info| info.store_id == store.id))

@@ -1,8 +1,8 @@
-//! The page of `ctl --help`, with the commands in groups. clap itself has one list for all commands.
+//! Renders `ctl --help` with the commands in groups, since clap can only print one flat list.
 
 use clap::{Command, builder::Styles};
 
-/// The commands by task. A command that is missing here is listed under [`OTHERS`].
+/// The commands, grouped by task. A command that is missing here is listed under [`OTHERS`].
 const GROUPS: [(&str, &[&str]); 6] = [
     ("Keys", &["get", "set", "delete", "scan", "txn", "watch", "lock"]),
     ("Data sets", &["load", "verify", "backup", "backups", "restore", "etcd"]),
@@ -13,7 +13,8 @@ const GROUPS: [(&str, &[&str]); 6] = [
 ];
 const OTHERS: &str = "Other commands";
 
-/// The template for the subcommands of `ctl`. Each has its first sentence here, and the rest on its own page.
+/// Builds the help template for `ctl`. The template shows only the first sentence about each subcommand, and leaves the
+/// rest to that subcommand's own help.
 pub(super) fn template(ctl: &Command) -> String {
     let styles = Styles::default();
     let (header, literal) = (styles.get_header(), styles.get_literal());

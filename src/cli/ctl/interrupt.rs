@@ -1,4 +1,5 @@
-//! Lets a backup abort its upload and remove its marks before SIGINT or SIGTERM ends the process.
+//! Handles SIGINT and SIGTERM, so that a backup can abort its upload and remove its marker files before the process
+//! exits.
 
 use std::{io, process, sync::OnceLock, time::Duration};
 
@@ -7,19 +8,20 @@ use rustix::process::{Signal, getpid};
 use super::End;
 use crate::env::{self, Env, Raise, real::stop_signal};
 
-/// The process ends after this time even if a storage still blocks it.
+/// How long cleanup may take after a signal. The process then exits even if it is blocked on backup storage.
 const GRACE: Duration = Duration::from_secs(5);
-/// The same for a command that still has work to do after the signal. Docker kills it after ten seconds.
+/// The grace period for a command that still has work to do after the signal. Docker sends SIGKILL after ten seconds.
 pub(super) const GRACE_MAX: Duration = Duration::from_secs(9);
 
 static CAUGHT: OnceLock<Signal> = OnceLock::new();
 
-/// Fails once a signal has come. A verification has no `await` at which it could be dropped, so each read asks.
+/// Fails if a signal has been caught. A backup verification has no `await` at which it could be cancelled, so it calls
+/// this on each read.
 pub(super) fn check() -> io::Result<()> {
     CAUGHT.get().map_or(Ok(()), |_| Err(io::Error::other("the command is interrupted")))
 }
 
-/// Runs `work`. At a signal it drops that, and then lets the signal end the process.
+/// Runs `work`. If a signal arrives, cancels the work and then terminates the process with that signal.
 pub(super) async fn until_signal<E: Env>(env: &E, work: impl Future<Output = End>) -> End {
     let stopped = catch(env, GRACE);
     let end = tokio::select! {
@@ -30,7 +32,8 @@ pub(super) async fn until_signal<E: Env>(env: &E, work: impl Future<Output = End
     end
 }
 
-/// Catches the first signal, raises the result, and ends the process `grace` later.
+/// Installs a handler for SIGINT and SIGTERM, and returns a flag that is raised at the first one. The process is
+/// terminated `grace` later.
 pub(super) fn catch<E: Env>(env: &E, grace: Duration) -> env::Signal {
     let stop = Raise::new();
     let stopped = stop.signal();
@@ -46,7 +49,7 @@ pub(super) fn catch<E: Env>(env: &E, grace: Duration) -> env::Signal {
     stopped
 }
 
-/// Lets a signal that was caught end the process.
+/// Terminates the process with the caught signal, if there is one.
 pub(super) fn end_if_caught() {
     if let Some(signal) = CAUGHT.get() {
         end_by(*signal);
@@ -54,7 +57,7 @@ pub(super) fn end_if_caught() {
 }
 
 fn end_by(signal: Signal) {
-    // No signal ends the first process of a container.
+    // The default action of a signal does not terminate PID 1 of a container, which must exit explicitly.
     if !getpid().is_init() {
         let _ = signal_hook::low_level::emulate_default_handler(signal.as_raw());
     }

@@ -1,4 +1,4 @@
-//! `ctl set`, `get` and `delete`, and the other commands for keys.
+//! `ctl set`, `get` and `delete`, and the dispatch of the other key commands.
 
 use std::{
     fs,
@@ -36,7 +36,7 @@ use crate::{
     text::printable,
 };
 
-/// Bytes of a value from standard input: no node can be configured to take more.
+/// The maximum size of a value read from standard input. No node can be configured to accept more.
 const VALUE_BYTES_MAX: u64 = 1 << 30;
 
 /// The commands for keys.
@@ -195,9 +195,10 @@ pub(super) async fn run<E: Env>(env: &E, nodes: &[String], command: KeyCommand) 
     }
 }
 
-/// The argument, or else standard input. Beside an input, `-` may mean either, and is refused.
+/// Returns the value to write: the argument if there is one, and otherwise standard input. The argument `-` is rejected
+/// as ambiguous if standard input is a pipe or a file.
 fn value_of(argument: Option<String>) -> Result<Vec<u8>, End> {
-    // With a terminal or /dev/null, the value was rather forgotten.
+    // If standard input is a terminal or `/dev/null`, the user more likely forgot the value.
     let has_input = !fs::metadata("/dev/stdin").is_ok_and(|input| input.file_type().is_char_device());
     if let Some(value) = argument {
         if value == "-" && has_input {
@@ -226,7 +227,7 @@ async fn set<E: Env>(
     condition: Condition,
 ) -> Result<Answer, RequestError> {
     let header = condition.header();
-    // Every build knows `/set`. Its JSON could make a long value too long for a body.
+    // Use `/set` only for short text. JSON escapes could push a long value over the size limit of a request body.
     if let Some(value) = out::plain(value).filter(|value| ttl.is_none() && header.is_none() && value.len() < 1 << 16) {
         return client.request("POST", "/set", None, show::json(Pair { key, value }).as_bytes()).await;
     }
@@ -246,7 +247,7 @@ fn report(answer: Result<Answer, RequestError>, key: &str, done: &str) -> End {
     print_done(answer, format!("{} is {done}", printable(key)))
 }
 
-/// Prints the answer of `/get`.
+/// Prints the value or version from a `/get` response.
 fn print_value(key: &str, answer: &Answer, prints_version: bool) -> End {
     let read: keys::Read = match decode(&answer.body) {
         Ok(read) => read,
@@ -260,7 +261,7 @@ fn print_value(key: &str, answer: &Answer, prints_version: bool) -> End {
     let value = exact.as_deref().unwrap_or(read.value.as_bytes());
     match (prints_version, answer.version()) {
         (true, None) => return refused("the answer has no version; a proxy may have removed its ETag"),
-        // Readers of JSON would round a long number.
+        // Print the version as a string, since many JSON parsers round large integers.
         (true, Some(version)) if out::is_json() => out::print(json!({ "key": key, "version": version.to_string() })),
         (true, Some(version)) => out::print(version),
         _ if out::is_json() => out::print(String::from_utf8_lossy(&answer.body)),

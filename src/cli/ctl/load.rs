@@ -1,4 +1,4 @@
-//! `ctl load`: writes the pairs of a file through all nodes.
+//! `ctl load`: writes the key-value pairs of a file, using all given nodes.
 
 use std::time::Duration;
 
@@ -9,10 +9,10 @@ use crate::{
     env::Env,
 };
 
-/// Refusals that are shown.
+/// The maximum number of rejected writes that are printed.
 const SHOWN: usize = 20;
 
-/// The advice for keys that are skipped.
+/// The hint that is printed when keys are skipped because their TTL has expired.
 pub(super) const KEEP_TTLS: &str = "--keep-ttls gives each key the TTL that it had left when it was saved";
 
 pub(super) async fn load<E: Env>(env: &E, nodes: &[String], mut pairs: Pairs, keep_ttls: bool, tries: Tries) -> End {
@@ -41,7 +41,7 @@ pub(super) async fn load<E: Env>(env: &E, nodes: &[String], mut pairs: Pairs, ke
     if end == End::Done { of_keyspaces } else { end }
 }
 
-/// Says how the load of `total` keys went.
+/// Prints a summary of a load of `total` keys. The command succeeds only if every unexpired key was written.
 pub(super) fn report(sums: &Sums, total: usize, took: Duration) -> End {
     if sums.ended > 0 {
         print_line!("{} of {total} keys are skipped, since their TTL has ended; {KEEP_TTLS}", sums.ended);
@@ -70,7 +70,8 @@ pub(super) fn report(sums: &Sums, total: usize, took: Duration) -> End {
     if sums.done == total as u64 { End::Done } else { End::NotDone }
 }
 
-/// Warns if any writes were repeated `without_session`.
+/// Prints a warning if any writes were retried without a client session, since their first attempts may still take
+/// effect.
 pub(super) fn warn_of_late_writes(without_session: u64) {
     if without_session > 0 {
         eprintln!(
@@ -81,7 +82,7 @@ pub(super) fn warn_of_late_writes(without_session: u64) {
     }
 }
 
-/// Prints a sentence for each keyspace of etcd's API.
+/// Prints the outcome of loading each etcd keyspace. The command fails if any outcome is an error.
 pub(super) fn report_keyspaces(outcomes: Vec<Result<String, String>>) -> End {
     let mut end = End::Done;
     for outcome in outcomes {

@@ -1,4 +1,4 @@
-//! `ctl lock`: runs a command while it holds a lock.
+//! `ctl lock`: runs a command while holding a distributed lock.
 
 use std::{
     ffi::OsString,
@@ -21,15 +21,17 @@ use crate::{
     text::printable,
 };
 
-/// The client gives a lock up a tenth of its TTL early. The command has half of that time to exit after SIGTERM.
+/// The command gets the TTL divided by this value to exit after SIGTERM. The client considers a lock lost a tenth of
+/// its TTL before it expires, so this is half of that margin.
 const GRACE_PART: u32 = 20;
-/// The time for a node to show that its address is right.
+/// The timeout of the initial connectivity check, and of the first read before a lock attempt.
 const REACH_MAX: Duration = Duration::from_secs(2);
-/// The first attempt gets this time even under a shorter `--wait`, so that a failover does not fail it.
+/// The minimum timeout of the first lock attempt. It applies even under a shorter `--wait`, so that a failover does not
+/// fail the attempt.
 const FIRST_ANSWER: Duration = Duration::from_secs(5);
-/// The longest timeout of the read before an attempt.
+/// The upper bound for the timeout of the read that precedes each lock attempt.
 const READ_TIMEOUT_MAX: Duration = Duration::from_secs(8);
-/// The pause between two attempts during an outage.
+/// The delay between two lock attempts during an outage.
 const OUTAGE_PAUSE: Duration = Duration::from_millis(250);
 
 /// The options of `lock`.
@@ -70,11 +72,12 @@ pub(super) async fn lock<E: Env>(env: &E, client: &Client<E>, options: Locked) -
     let (was_held, ended, grace) = (lock.is_held(), env.now(), options.ttl / GRACE_PART);
     let released = tokio::select! {
         biased;
-        // The key expires by then.
+        // Waiting longer is pointless, since the key expires by then.
         released = within(env, if was_held { options.ttl } else { grace }, lock.unlock()) => released,
         Some(_) = signals.next() => None,
     };
-    // So soon the key cannot have expired. A client has deleted it, perhaps while the command ran.
+    // If the key is already gone this soon, it cannot have expired. Another client deleted it, possibly while the
+    // command was running.
     let was_taken_away = released == Some(Ok(false)) && env.now().since(ended) < grace;
     if !was_held || was_taken_away {
         report(format!("the lock {} was lost while the command ran", printable(&options.name)));
@@ -86,10 +89,11 @@ pub(super) async fn lock<E: Env>(env: &E, client: &Client<E>, options: Locked) -
     end
 }
 
+/// Acquires the lock, waiting for at most `--wait`. Prints the reason if that fails.
 async fn take<E: Env>(env: &E, client: &Client<E>, Locked { name, ttl, wait, .. }: &Locked) -> Result<Lock, End> {
     let began = env.now();
     let left = |least: Duration| wait.map(|wait| wait.max(least).saturating_sub(env.now().since(began)));
-    // Retries would hide a wrong address for long.
+    // Check connectivity with a short timeout first, since retries would hide a wrong address for a long time.
     let hasty = client.clone().with_timeout(REACH_MAX);
     match within_limit(env, left(FIRST_ANSWER), hasty.request("GET", "/health", None, &[])).await {
         Some(reached @ Err(RequestError::NotSent(_))) => {
@@ -117,7 +121,7 @@ async fn take<E: Env>(env: &E, client: &Client<E>, Locked { name, ttl, wait, .. 
     })
 }
 
-/// As [`within`], with a `limit` that may be absent. A task that has no time is not begun.
+/// Runs `task` with an optional timeout, like [`within`]. With a zero timeout the task is not started.
 async fn within_limit<E: Env, T>(env: &E, limit: Option<Duration>, task: impl Future<Output = T>) -> Option<T> {
     match limit {
         None => Some(task.await),
@@ -126,8 +130,8 @@ async fn within_limit<E: Env, T>(env: &E, limit: Option<Duration>, task: impl Fu
     }
 }
 
-/// Repeats an `attempt` at the lock `name` until it is answered, or refused for good. Each attempt has a holder of its
-/// own, so one whose outcome stays unknown can only delay the next by a TTL.
+/// Retries `attempt` on the lock `name` until it succeeds or fails permanently. Each attempt uses a new holder ID, so
+/// one with an unknown outcome can at worst delay the next by a TTL.
 async fn outlast_outages<E: Env, T, F: Future<Output = Result<T, Failure>>>(
     env: &E,
     client: &Client<E>,
@@ -135,11 +139,12 @@ async fn outlast_outages<E: Env, T, F: Future<Output = Result<T, Failure>>>(
     attempt: impl Fn() -> F,
 ) -> Result<T, End> {
     let mut is_reported = false;
-    // A short timeout soon leaves a node that is cut off, and a long one reaches a distant cluster.
+    // Start with a short timeout to move on quickly from a partitioned node, and increase it to reach a distant
+    // cluster.
     let mut timeout = REACH_MAX;
     loop {
-        // A write that is sent into an outage may be committed afterwards, when nobody is left to release the lock. So
-        // a read first shows that the shard has a majority.
+        // A write sent during an outage may commit later, when nobody is left to release the lock. So first confirm
+        // with a read that the shard has a quorum.
         let result = match client.clone().with_timeout(timeout).get(name).await {
             Err(failure @ (Failure::NotNow(_) | Failure::Unknown(_))) => Err(failure),
             _ => attempt().await,
@@ -157,7 +162,7 @@ async fn outlast_outages<E: Env, T, F: Future<Output = Result<T, Failure>>>(
     }
 }
 
-/// Returns when the command and all its descendants have ended.
+/// Runs the user's command under `lock`. Returns when the command and all its descendants have exited.
 async fn run<E: Env>(
     env: &E,
     lock: &Lock,
@@ -170,7 +175,7 @@ async fn run<E: Env>(
         Ok(tree) => tree,
         Err(error) => {
             report(format!("{}: {error}", printable(&options.command[0].to_string_lossy())));
-            // As a shell has it.
+            // Use a shell's exit codes: 127 if the command is not found, and 126 if it cannot be executed.
             return End::Command(if error.kind() == ErrorKind::NotFound { 127 } else { 126 });
         }
     };
@@ -182,7 +187,7 @@ async fn run<E: Env>(
             Some(signal) = signals.next() => tree.pass_on(signal),
         }
     };
-    // Processes that the command has left running would go on without the lock.
+    // Terminate any processes that the command left behind, which would otherwise keep running without the lock.
     let grace = options.ttl / GRACE_PART;
     let is_over = async {
         within(env, options.ttl, lock.lost()).await;
@@ -199,7 +204,8 @@ async fn run<E: Env>(
     end
 }
 
-/// A full or closed standard error must not end this program, which looks after the command.
+/// Prints to standard error, ignoring failures. A full or closed stream must not crash this process while it supervises
+/// the command.
 fn report(message: String) {
     let _ = writeln!(stderr(), "matrixkv: {message}");
 }

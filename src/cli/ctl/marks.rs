@@ -1,4 +1,5 @@
-//! A command that reads a backup of a series [holds](Storages::is_held) a file in its folder, so that no run prunes it.
+//! Marker files that protect a backup from pruning. A command that reads a backup in a series
+//! [holds](Storages::is_held) a marker in that backup's directory.
 
 use std::{
     collections::BTreeMap,
@@ -21,16 +22,17 @@ use crate::{
     text::printable,
 };
 
-/// A storage that marks each folder of a run when it is first listed, which comes before any read. The marks end with its
-/// last clone.
+/// A storage wrapper that places a marker in a backup run's directory when the directory is first listed, which
+/// precedes any read. The markers are removed when the last clone is dropped.
 #[derive(Clone)]
 pub(super) struct Marking {
     storages: Storages,
-    /// By their series; `None` where the mark could not be written. A chain is opened from its latest backup on, and
-    /// pruning spares the bases of that one, so one mark in a series is enough.
+    /// The marker of each series, or `None` if it could not be written. One per series is enough: a chain of backups is
+    /// opened starting from the latest, and pruning spares the bases of a marked backup.
     marks: Arc<Mutex<BTreeMap<PathBuf, Option<Mark>>>>,
 }
 
+/// A marker file that is held until this value is dropped.
 struct Mark {
     storages: Storages,
     path: PathBuf,
@@ -59,7 +61,8 @@ impl Marking {
 
 impl Drop for Mark {
     fn drop(&mut self) {
-        // The hold ends first, or its heartbeat would write the file again. A file that stays soon counts as stale.
+        // Release the hold first, or its heartbeat would recreate the file. If the removal fails, the file soon counts
+        // as stale.
         self.hold = None;
         let _ = self.storages.remove_file(&self.path);
     }

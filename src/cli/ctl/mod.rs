@@ -1,4 +1,4 @@
-//! `matrixkv ctl`: commands for a cluster, over HTTP.
+//! `matrixkv ctl`: the command-line client, which talks to a cluster over HTTP.
 //!
 //! Exit codes: 0 done, 1 not done (or `verify` found differences), 2 the command line is wrong, 3 the outcome of a
 //! write is unknown, 4 the key, shard, store or member does not exist, 5 the cluster is not healthy, 6 no node can be
@@ -93,10 +93,10 @@ use crate::{
     types::OldCluster,
 };
 
-/// How long `ctl` waits for any node to report its cluster version. Only a command whose nodes all hang is delayed by it.
+/// How long `ctl` waits for any node to report its cluster version. The full timeout elapses only if all nodes hang.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The end of a command.
+/// The result of a `ctl` command, which determines the process's exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum End {
     Done,
@@ -106,13 +106,13 @@ pub(super) enum End {
     Missing,
     Unhealthy,
     Unreachable,
-    /// A lock was lost.
+    /// `ctl lock` lost its lock.
     Lost,
-    /// The exit code of the user's command.
+    /// The exit code of the command that `ctl lock` ran.
     Command(u8),
 }
 
-/// Runs the command.
+/// Runs a `ctl` command, and returns its exit code.
 pub fn ctl(args: CtlArgs) -> ExitCode {
     if args.output == Output::Json {
         out::use_json();
@@ -131,7 +131,7 @@ pub fn ctl(args: CtlArgs) -> ExitCode {
     })
 }
 
-/// An error is a mistake in the options.
+/// Sets up TLS, the token and the node addresses, and runs the command. An `Err` is a usage error.
 fn connect_and_run(args: CtlArgs) -> Result<End, String> {
     let tls_files = tls_files(&args)?;
     let tls = match tls_files.clone() {
@@ -143,7 +143,7 @@ fn connect_and_run(args: CtlArgs) -> Result<End, String> {
         backup.check_at()?;
         backup.check_directory()?;
     }
-    // The token is read after the wait, since its file may be replaced meanwhile.
+    // Read the token only after waiting for the time of day, since its file may be replaced in the meantime.
     if let CtlCommand::Backup(backup @ BackupArgs { at: Some(At::Daily(time)), .. }) = &args.command {
         let tried =
             crate::cli::runtime().block_on(async { series::try_place(&RealEnv::connected(None, None), backup) });
@@ -153,10 +153,11 @@ fn connect_and_run(args: CtlArgs) -> Result<End, String> {
         daily::wait_until(*time);
     }
     let token = token(&args)?;
-    // A cluster without users takes an empty token, so the file is named only if the command fails.
+    // A cluster without users accepts an empty token, so mention an empty token file only if the command fails.
     let empty_file =
         args.token.as_deref().and_then(|given| given.strip_prefix("file:")).filter(|_| token.as_deref() == Some(""));
-    // A comma may end the list. A list of nothing is refused, or an unset variable would name the node on this machine.
+    // Allow a trailing comma, but reject an empty list. Otherwise an unset shell variable would select the node on this
+    // machine.
     let given = args.node.iter().enumerate().filter(|(place, node)| *place == 0 || !node.trim().is_empty());
     let given = given.map(|(_, node)| values::node(node, tls.is_some())).collect::<Result<Vec<_>, _>>()?;
     if let CtlCommand::User { command } = &args.command
@@ -185,7 +186,7 @@ fn connect_and_run(args: CtlArgs) -> Result<End, String> {
         {
             return operate::refused(&why);
         }
-        // A health check concerns one node, and must stay as cheap as its request.
+        // Skip the version check for a health check, which concerns one node and must stay a single cheap request.
         let needs_cluster = needs_node && !matches!(args.command, CtlCommand::Health { .. });
         if needs_cluster && let Err(old) = check_version(&env, &nodes).await {
             return operate::refused(&format!("{old}. Until then, use the ctl of the cluster's own release"));
@@ -194,7 +195,8 @@ fn connect_and_run(args: CtlArgs) -> Result<End, String> {
         {
             user::wait_for_cluster(&env, &nodes).await;
         }
-        // The runtime polls a future from several places, and each would get its own copy of all commands.
+        // Box the future. The runtime polls it from several places, and each would otherwise inline its own copy of all
+        // commands.
         let command: std::pin::Pin<Box<dyn Future<Output = End>>> = Box::pin(run(&env, &nodes, args.command));
         command.await
     });
@@ -204,7 +206,7 @@ fn connect_and_run(args: CtlArgs) -> Result<End, String> {
     Ok(end)
 }
 
-/// The files that the options name. With a secret, that file has the CA.
+/// Returns the TLS files that the options specify. With `--secret`, the secret file serves as the CA file.
 fn tls_files(args: &CtlArgs) -> Result<Option<TlsFiles>, String> {
     let paths = [&args.secret, &args.ca, &args.cert, &args.private_key];
     match paths.map(|path| path.as_deref().map(expand_home)) {
@@ -216,8 +218,8 @@ fn tls_files(args: &CtlArgs) -> Result<Option<TlsFiles>, String> {
     }
 }
 
-/// The token of `--token`, or else that of the secret. Health checks go without the latter, which ends at its first
-/// rotation, and so do nodes with a token of their own in `--node`.
+/// Returns the token from `--token`, or else the one in the secret. The secret's token is not used if an address in
+/// `--node` has its own token, nor for health checks, because it expires at its first rotation.
 fn token(args: &CtlArgs) -> Result<Option<String>, String> {
     if let Some(given) = &args.token {
         return values::token(given).map(Some);
@@ -231,8 +233,8 @@ fn token(args: &CtlArgs) -> Result<Option<String>, String> {
     }
 }
 
-/// Fails if a node says that its cluster is too old for this build. Any other trouble is left to the command, which
-/// meets it too and has its own way to wait or to report.
+/// Fails if a node reports a cluster version that is too old for this build. Other errors are ignored: the command runs
+/// into them too, and decides for itself whether to wait or fail.
 async fn check_version<E: Env>(env: &E, nodes: &[String]) -> Result<(), OldCluster> {
     let mut answers: FuturesUnordered<_> = nodes.chunks(1).map(|node| ask(env, node, "GET", "/version", &[])).collect();
     let first_version = async {
@@ -246,7 +248,8 @@ async fn check_version<E: Env>(env: &E, nodes: &[String]) -> Result<(), OldClust
     within(env, VERSION_TIMEOUT, first_version).await.unwrap_or(Ok(()))
 }
 
-/// The address of the node on this machine. In a container the node may listen at the container's name only.
+/// Finds the address of the node on this machine. In a container the node may listen only on the container's host name,
+/// so that is tried after loopback.
 async fn own_node<E: Env>(env: &E) -> String {
     let local = format!("127.0.0.1:{PORT}");
     let names = ["MATRIXKV_HOST", "HOSTNAME"].into_iter().filter_map(|variable| std::env::var(variable).ok());
@@ -388,14 +391,14 @@ impl Wait {
     }
 }
 
-/// The names of all nodes, as far as they are known.
+/// Fetches the node names of all stores. Returns an empty map if the request fails.
 async fn names<E: Env>(env: &E, nodes: &[String]) -> Names {
     let answer = ask(env, nodes, "GET", "/stores", &[]).await;
     Names::new(answer.ok().and_then(|answer| decode(&answer.body).ok()).unwrap_or_default())
 }
 
-/// Prints the answer of a request, or the reason why there is none. JSON is passed on as the node has sent it, with
-/// the fields that this build does not know.
+/// Prints a response, rendered by `show`, or the reason why the request failed. JSON output is passed through as the
+/// node sent it, including fields that this build does not know.
 fn print_answer<T: DeserializeOwned>(answer: Result<Answer, RequestError>, show: impl FnOnce(T) -> Shown) -> End {
     let body = match accepted(answer) {
         Ok(answer) => answer.body,
@@ -422,7 +425,8 @@ fn print_answer<T: DeserializeOwned>(answer: Result<Answer, RequestError>, show:
     end
 }
 
-/// As [`print_answer`], for an answer whose status says all.
+/// Prints `lines` if the request succeeded, and otherwise the error. For responses whose status code is all that
+/// matters.
 fn print_done(answer: Result<Answer, RequestError>, lines: impl Into<Shown>) -> End {
     print_answer(answer, |_: IgnoredAny| lines.into())
 }
@@ -431,10 +435,11 @@ fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
     serde_json::from_slice(body).map_err(|error| format!("this build cannot read the answer: {error}"))
 }
 
-/// The remedy for a request that no user has sent.
+/// The hint that is appended to an authentication error.
 const TOKEN_HINT: &str = "give a token with --token or MATRIXKV_TOKEN";
 
-/// The answer, if its status is 200. Otherwise the reason is printed.
+/// Returns the response if its status is 200. Otherwise prints the error, and returns the status with which the command
+/// should exit.
 fn accepted(answer: Result<Answer, RequestError>) -> Result<Answer, End> {
     let (why, end) = match answer {
         Ok(answer @ Answer { status: 200, .. }) => return Ok(answer),
@@ -450,7 +455,7 @@ fn accepted(answer: Result<Answer, RequestError>) -> Result<Answer, End> {
     Err(end)
 }
 
-/// Prints why a read of the client has failed.
+/// Prints the error of a failed client call, with a hint if a token is missing.
 fn failed(failure: &Failure) -> End {
     match failure {
         Failure::Unauthenticated(_) => eprintln!("matrixkv: {failure}; {TOKEN_HINT}"),
@@ -459,24 +464,24 @@ fn failed(failure: &Failure) -> End {
     End::NotDone
 }
 
-/// Prints why no node has answered a first request.
+/// Prints why a command's first request got no response from any node.
 fn unanswered(error: &RequestError) -> End {
     eprintln!("matrixkv: {error}");
     if matches!(error, RequestError::NotSent(_)) { End::Unreachable } else { End::NotDone }
 }
 
-/// Prints what is wrong with the command line.
+/// Prints a usage error.
 fn usage(why: &str) -> End {
     eprintln!("matrixkv: {why}");
     End::Usage
 }
 
-/// Asks the first node that can be reached.
+/// Sends a request to the first reachable node.
 async fn ask<E: Env>(env: &E, nodes: &[String], method: &str, path: &str, body: &[u8]) -> Result<Answer, RequestError> {
     Client::with_env(env.clone(), nodes).request(method, path, None, body).await
 }
 
-/// `/get?key=...`, percent-encoded.
+/// Returns the path `/get?key=...`, with `key` percent-encoded.
 pub(super) fn get_path(key: &str) -> String {
     format!("/get?key={}", utf8_percent_encode(key, NON_ALPHANUMERIC))
 }

@@ -1,5 +1,5 @@
-//! `ctl` for administrators: gives a command, then waits until the cluster shows its effect, or reports why there is
-//! none.
+//! The administrative commands of `ctl`. Each sends a request, then waits until the cluster shows the effect or reports
+//! why it does not.
 
 use std::time::Duration;
 
@@ -29,48 +29,50 @@ use crate::{
     wire::OperatorEnd,
 };
 
-/// The interval at which the cluster is looked at.
+/// The interval at which the cluster's state is polled.
 pub(super) const PAUSE: Duration = Duration::from_millis(200);
-/// After this many consecutive failures the command gives up.
+/// The number of consecutive failed polls after which a command gives up.
 const FAILURES_MAX: u32 = 25;
 
-/// If Prophet has no operator for a command after this time, the command has not arrived or was forgotten.
+/// How long to wait for Prophet to start an operator for a command. After that, the command is assumed to be lost or
+/// forgotten.
 const ASK_AGAIN: Duration = Duration::from_secs(3);
 
-/// The state of a command, by its answer.
+/// Whether Prophet has received a command, judging by the response.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Delivery {
     Decided,
     NotSent,
-    /// It may wait in a paused node, and arrive at any time. So it is not given again: the second copy would let
-    /// `ctl` succeed, and the first one could undo a later command.
+    /// The request may be stuck in a paused node and arrive at any time. It must not be resent: the second copy would
+    /// let `ctl` succeed, and the first could then undo a later command.
     Unknown,
 }
 
-/// Prophet's operator for a command.
+/// The state of the operator that Prophet runs for a command.
 enum Trace {
-    /// It runs, or Prophet does not answer, or such a command has none.
+    /// The operator is running, Prophet did not respond, or this kind of command has no operator.
     Open,
-    /// There is none.
+    /// Prophet has no running or recent operator for the command.
     Absent,
-    /// It has ended, with this text.
+    /// The operator has finished, with this outcome and its description.
     Ended(OperatorEnd, String),
 }
 
-/// How `operator` has ended. A later release may know further ways.
+/// Parses the outcome of `operator`. An unknown outcome from a later release is treated as a cancellation.
 fn end_of(operator: &crate::api::operators::Operator) -> OperatorEnd {
     operator.end.parse().unwrap_or(OperatorEnd::Cancelled)
 }
 
-/// The result of waiting.
+/// The result of waiting for a command to take effect.
 enum Looked {
     End(End),
-    /// The shard changed before the command was carried out.
+    /// The shard changed before the command was carried out, so the command should be sent again.
     Overtaken,
 }
 
 impl<E: Env> Asker<'_, E> {
-    /// A command about the shard's replica on a store. `order` gives the command for that store, and its effect.
+    /// Runs a command on the replica of `shard` on `store`. `order` builds the command and its goal from the resolved
+    /// store.
     pub async fn about_replica(&self, shard: u64, store: &str, order: impl FnOnce(Store) -> (Admin, Goal)) -> End {
         let store = match self.find(store).await {
             Ok(store) => store,
@@ -83,7 +85,7 @@ impl<E: Env> Asker<'_, E> {
         self.command(command, goal).await
     }
 
-    /// A command about a store, likewise.
+    /// Runs a command on `store`. `order` builds the command and its goal from the resolved store.
     pub async fn about_store(&self, store: &str, order: impl FnOnce(Store) -> (Admin, Goal)) -> End {
         match self.find(store).await.map(order) {
             Ok((command, goal)) => self.command(command, goal).await,
@@ -91,7 +93,7 @@ impl<E: Env> Asker<'_, E> {
         }
     }
 
-    /// The store that `wanted` means: the name of its node, or its number.
+    /// Resolves `wanted`, a node name or a store ID, to a store. Prints an error if there is no unique match.
     pub async fn find(&self, wanted: &str) -> Result<Store, End> {
         let Stores { stores, .. } = self.get("/stores").await.map_err(|why| refused(&why))?;
         let store = |info: &cluster::Store| Store { id: info.store_id, name: info.name.clone() };
@@ -110,7 +112,7 @@ impl<E: Env> Asker<'_, E> {
         }
     }
 
-    /// `POST /operators`, then waits until `goal` is reached.
+    /// Sends `command` to `POST /operators`, then waits until `goal` is reached.
     async fn command(&self, command: Admin, goal: Goal) -> End {
         let (body, deadline) = (json(command), self.env.now() + self.patience);
         let mut progress = Progress::new(self.env.now());
@@ -120,17 +122,18 @@ impl<E: Env> Asker<'_, E> {
             let asked = ask(self.env, self.nodes, "POST", "/operators", body.as_bytes()).await;
             let delivery = match asked {
                 Ok(Answer { status: 200, .. }) => Delivery::Decided,
-                // Prophet has no leader, or a new one that does not know enough yet.
+                // Prophet has no leader, or its new leader has not received enough heartbeats yet.
                 Ok(Answer { status: 503, body, .. }) if began < deadline => {
                     progress.report(self.env.now(), &reason(503, &body));
                     self.env.sleep(PAUSE).await;
                     continue;
                 }
-                // An effect that was there before cannot show whether the command is still under way.
+                // The goal was already met before the request, so polling cannot tell whether the command is still in
+                // flight.
                 Ok(Answer { status: 504, .. }) | Err(RequestError::Lost(_)) if was_reached => {
                     return print_done(asked, Vec::new());
                 }
-                // The effect will show whether it was decided.
+                // The outcome is unknown. Polling for the effect will show whether Prophet accepted the command.
                 Ok(Answer { status: 504, body, .. }) => {
                     eprintln!("matrixkv: {}; checking whether the command took effect", reason(504, &body));
                     Delivery::Unknown
@@ -144,7 +147,7 @@ impl<E: Env> Asker<'_, E> {
             planted!(RestoreWithoutSession, let delivery = Delivery::NotSent);
             match self.look_on(&goal, began, deadline, delivery).await {
                 Looked::End(end) => return end,
-                // The command was decided on an older state of the shard, so it is given again.
+                // The command was based on a stale state of the shard, so send it again.
                 Looked::Overtaken if self.env.now() < deadline => self.env.sleep(PAUSE).await,
                 Looked::Overtaken => return refused("not done: the shard keeps changing"),
             }
@@ -155,7 +158,7 @@ impl<E: Env> Asker<'_, E> {
         matches!(self.reached(goal).await, Ok(None))
     }
 
-    /// Waits for something that needs no command.
+    /// Waits until `goal` is reached, without sending a command.
     pub async fn wait_for(&self, goal: Goal) -> End {
         let began = self.env.now();
         match self.look_on(&goal, began, began + self.patience, Delivery::Decided).await {
@@ -164,7 +167,7 @@ impl<E: Env> Asker<'_, E> {
         }
     }
 
-    /// `POST /config`, repeated while Prophet has no leader that can decide it.
+    /// Changes a setting with `POST /config`, retrying while Prophet has no leader that can accept the change.
     pub async fn set_setting(&self, key: &str, value: &str) -> End {
         let body = json(settings::Change { key: key.into(), value: value.into() });
         let deadline = self.env.now() + self.patience;
@@ -180,7 +183,7 @@ impl<E: Env> Asker<'_, E> {
         }
     }
 
-    /// Removes a member from Prophet's group; `member` is its name or its number.
+    /// Removes a member from Prophet's raft group. `member` is its name or its ID.
     pub async fn remove_member(&self, member: &str) -> End {
         let members = match self.get("/prophet").await {
             Ok(Prophet { members, .. }) => members,
@@ -195,7 +198,8 @@ impl<E: Env> Asker<'_, E> {
         self.command(Admin::RemoveMember { member: found.id }, goal).await
     }
 
-    /// `POST /split`, then waits until Prophet knows the new shard. Only then can it be moved.
+    /// Splits a shard with `POST /split`, then waits until Prophet knows the new shard, which cannot be moved before
+    /// that.
     pub async fn split(&self, key: &str) -> End {
         let body = json(Key { key });
         let asked = ask(self.env, self.nodes, "POST", "/split", body.as_bytes()).await;
@@ -205,7 +209,8 @@ impl<E: Env> Asker<'_, E> {
         self.wait_for(Goal::Begins { key: key.to_owned() }).await
     }
 
-    /// `POST /merge`, repeated while a shard is not ready for it. Then waits until the shards show it.
+    /// Merges two shards with `POST /merge`, retrying while either is not ready. Then waits until `/shards` shows the
+    /// merge.
     pub async fn merge(&self, key: &str) -> End {
         let (body, deadline) = (json(Key { key }), self.env.now() + self.patience);
         let goal = Goal::Merged { key: key.to_owned() };
@@ -221,7 +226,8 @@ impl<E: Env> Asker<'_, E> {
                     }
                     self.env.sleep(PAUSE).await;
                 }
-                // A merge that has begun goes on by itself. Another request could undo a later split.
+                // Do not retry: a merge that has started completes by itself, and a second request could undo a later
+                // split.
                 Ok(Answer { status: 504, body, .. }) if !was_reached => {
                     eprintln!("matrixkv: {}; checking whether the command took effect", reason(504, &body));
                     return if self.wait_for(goal).await == End::Done { End::Done } else { End::Unknown };
@@ -231,7 +237,7 @@ impl<E: Env> Asker<'_, E> {
         }
     }
 
-    /// Waits until `goal` is reached, or gives up.
+    /// Polls until `goal` is reached, the command turns out to have failed or been superseded, or `deadline` passes.
     async fn look_on(&self, goal: &Goal, began: Instant, deadline: Instant, delivery: Delivery) -> Looked {
         let mut failures = 0;
         let mut progress = Progress::new(began);
@@ -252,11 +258,11 @@ impl<E: Env> Asker<'_, E> {
                             eprintln!("matrixkv: {why}; the command may still take effect");
                             return Looked::End(End::Unknown);
                         }
-                        // Prophet took the command for done already, or has forgotten it: its view is a heartbeat old,
-                        // and a new leader has no operators.
+                        // Prophet considered the command done already, since its view lags by a heartbeat, or it has
+                        // forgotten the command, since a new leader starts without operators.
                         Trace::Absent if self.env.now().since(began) > ASK_AGAIN => return Looked::Overtaken,
-                        // A command for a store has no operator that shows whether it was decided. Repeating it could
-                        // undo a later command of another administrator.
+                        // A store command has no operator that would show whether Prophet accepted it. Resending it
+                        // could undo a later command from another administrator.
                         Trace::Open
                             if delivery != Delivery::Decided
                                 && self.env.now().since(began) > ASK_AGAIN
@@ -280,7 +286,7 @@ impl<E: Env> Asker<'_, E> {
                     eprintln!("matrixkv: the command may take effect, but its progress cannot be seen: {why}");
                     return Looked::End(End::Unknown);
                 }
-                // As failures, these would end the wait before the node can know the token.
+                // Do not count a denial as a failure, or the wait would end before the node can learn a new token.
                 Err(Unseen { why, is_denied: true }) => why,
                 Err(Unseen { why, .. }) => {
                     if let Some(shard) = goal.shard()
@@ -302,8 +308,8 @@ impl<E: Env> Asker<'_, E> {
         }
     }
 
-    /// Looks for Prophet's operator for this command. The effect may not last: if the shard has a replica too many or
-    /// too few, Prophet corrects that at once.
+    /// Looks up Prophet's operator for this command. Checking the goal is not enough, because the effect may be
+    /// short-lived: Prophet immediately corrects a shard with too many or too few replicas.
     async fn trace(&self, goal: &Goal, began: Instant) -> Trace {
         let Some(shard) = goal.shard() else { return Trace::Open };
         let Ok(Operators { running, recent, .. }) = self.get("/operators").await else { return Trace::Open };
@@ -312,21 +318,21 @@ impl<E: Env> Asker<'_, E> {
         }
         let age_max = self.env.now().since(began).as_millis() as u64;
         let ours = recent.into_iter().find(|operator| {
-            // The present command replaced an operator of an earlier one.
+            // A replaced operator belongs to an earlier command, which the current one superseded.
             let is_earlier = end_of(operator) == OperatorEnd::Replaced;
             operator.age_ms <= age_max && !is_earlier && operator.kind == "admin" && operator.shard == shard
         });
         ours.map_or(Trace::Absent, |operator| Trace::Ended(end_of(&operator), operator.outcome))
     }
 
-    /// Whether the command was decided although its answer did not come.
+    /// Returns whether the command appears to be in progress although its response was lost.
     async fn is_under_way(&self, goal: &Goal) -> bool {
         match goal {
             Goal::Empty { store } => {
                 let goal = Goal::State { store: store.clone(), state: StoreState::Draining };
                 self.is_reached(&goal).await
             }
-            // Their operators show it.
+            // The caller tracks these commands through their operators.
             Goal::Leads { .. } | Goal::Has { .. } | Goal::HasNot { .. } => true,
             Goal::Begins { .. } | Goal::Merged { .. } | Goal::State { .. } | Goal::Served | Goal::NoMember { .. } => {
                 false
@@ -334,7 +340,8 @@ impl<E: Env> Asker<'_, E> {
         }
     }
 
-    /// Prints why the goal is not reached. For a store that must be emptied, its first remaining shard explains all.
+    /// Prints Prophet's explanation of why the goal is not reached. For a store that is being drained, the first
+    /// remaining shard stands in for all.
     async fn print_reason(&self, goal: &Goal) {
         let shard = match goal {
             Goal::Empty { store } => self.shards_on(store).await.ok().and_then(|shards| shards.first().copied()),

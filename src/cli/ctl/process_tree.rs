@@ -1,4 +1,4 @@
-//! A command with all processes that descend from it. They stay in this program's process group, so that they can
+//! Supervises a command and all its descendant processes. They stay in this program's process group, so that they can
 //! use its terminal.
 
 use std::{collections::BTreeSet, ffi::OsString, fs, io, process::Command, time::Duration};
@@ -15,27 +15,30 @@ use crate::env::{
     real::{os::tie_to_this_process, stop_signal},
 };
 
-/// The interval at which the processes are checked.
+/// The interval at which child processes are polled.
 const POLL: Duration = Duration::from_millis(10);
 
-/// The places of three fields of `/proc/PID/stat`, after the name of the program.
+/// The index of the parent PID in `/proc/PID/stat`. This index and the next two count from the field after the program
+/// name.
 const PARENT: usize = 1;
 const GROUP: usize = 2;
 const FOREGROUND_GROUP: usize = 5;
 
-/// The processes of a command.
+/// A running command and its descendants.
 pub(super) struct ProcessTree {
     root: Pid,
-    /// Children that this program had before, such as those of a shell that it has replaced.
+    /// The descendants that this process had before it started the command, such as those of a shell that it replaced
+    /// with `exec`.
     others: BTreeSet<i32>,
 }
 
-/// The usual signals that would end this program, from now on. An ignored one stays so, also for the command.
+/// Catches the common terminating signals and returns them as a stream. A signal that is ignored stays ignored, so that
+/// the command inherits that.
 pub(super) fn catch_signals() -> impl Stream<Item = Signal> + Unpin {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let ignored = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
     if getpid().is_init() {
-        // This ends the handlers with which PID 1 exits.
+        // Disable the handlers that make this process exit on a signal when it is PID 1.
         drop(stop_signal());
     }
     let all = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1, Signal::USR2];
@@ -53,9 +56,10 @@ impl ProcessTree {
         Ok(ProcessTree { root: Pid::from_child(&root.spawn()?), others })
     }
 
-    /// Gives the command a signal that this program has got. It must not be called after [`Self::exit_code`].
+    /// Forwards a signal to the command. Must not be called after [`Self::exit_code`] has returned.
     pub fn pass_on(&self, signal: Signal) {
-        // A terminal sends these to the whole group, and many programs take a second Ctrl-C for an emergency.
+        // The terminal already sent SIGINT or SIGQUIT to the whole foreground group. Do not duplicate it, since many
+        // programs treat a second Ctrl-C as a forced exit.
         let own = Some(getpgrp().as_raw_pid());
         let has_it = stat_field(getpid(), FOREGROUND_GROUP) == own && stat_field(self.root, GROUP) == own;
         if !(has_it && matches!(signal, Signal::INT | Signal::QUIT)) {
@@ -63,7 +67,7 @@ impl ProcessTree {
         }
     }
 
-    /// Waits for the command itself, and gives its exit code as a shell reports it.
+    /// Waits for the command's own process, and returns its exit code as a shell would report it.
     pub async fn exit_code<E: Env>(&self, env: &E) -> u8 {
         loop {
             while let Ok(Some((pid, status))) = wait(WaitOptions::NOHANG) {
@@ -76,7 +80,8 @@ impl ProcessTree {
         }
     }
 
-    /// Sends `signal` to each process once, and waits until none is left. A process of another user takes no signal.
+    /// Sends `signal` once to each process in the tree, and waits until all have exited. A process of another user
+    /// cannot be signalled.
     pub async fn end<E: Env>(&self, env: &E, signal: Signal) {
         let mut signalled = BTreeSet::new();
         loop {
@@ -85,7 +90,7 @@ impl ProcessTree {
             if left.is_empty() {
                 return;
             }
-            // Processes that begin after SIGTERM belong to the cleanup.
+            // Spare processes that start after SIGTERM was sent, since they are part of the command's cleanup.
             if signalled.is_empty() || signal == Signal::KILL {
                 for pid in left.into_iter().filter(|pid| signalled.insert(pid.as_raw_pid())) {
                     let _ = kill_process(pid, signal);
@@ -101,8 +106,8 @@ fn stat_field(pid: Pid, place: usize) -> Option<i32> {
     String::from_utf8_lossy(&stat).rsplit_once(')')?.1.split_whitespace().nth(place)?.parse().ok()
 }
 
-/// The descendants of this program, without `others` and theirs. Parents come first, so that a shell gets its signal
-/// before it can begin its next command.
+/// Returns the descendants of this process, excluding `others` and their descendants. Parents come first, so that a
+/// shell is signalled before it can start its next command.
 fn descendants(others: &BTreeSet<i32>) -> Vec<Pid> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = entries.filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?));

@@ -13,7 +13,8 @@ use crate::{
     env::Env,
 };
 
-/// Keys and bytes after which the count ends: it costs by the key, and the deletion does not.
+/// The number of keys after which counting stops, as it does after [`COUNTED_BYTES_MAX`]. Counting costs time per key,
+/// whereas the deletion does not.
 const COUNTED_KEYS_MAX: u64 = PAGE_ROWS;
 const COUNTED_BYTES_MAX: usize = 16 << 20;
 
@@ -25,7 +26,7 @@ pub(super) enum Range {
 
 impl Range {
     fn keys(&self) -> Result<Keys, &'static str> {
-        // A variable that is not set must not widen the range.
+        // Reject empty bounds, so that an unset shell variable cannot widen the range.
         match self {
             Range::Prefix(prefix) if prefix.is_empty() => Err("an empty prefix would delete all keys"),
             Range::Prefix(prefix) => Ok(Keys::prefix(prefix)),
@@ -65,14 +66,15 @@ impl Range {
     }
 }
 
-/// The keys that a scan has found.
+/// The number of keys in a range, which is a lower bound unless `is_complete` is set.
 #[derive(Clone, Copy)]
 struct Count {
     keys: u64,
     is_complete: bool,
 }
 
-/// The deletion is not atomic, so after a failure the command can be given again.
+/// Deletes the keys in `range`, and prints how many there were. The deletion is not atomic, so rerun the command after
+/// a failure.
 pub(super) async fn delete<E: Env>(client: &Client<E>, range: Range) -> End {
     let keys = match range.keys() {
         Ok(keys) => keys,
@@ -90,7 +92,8 @@ pub(super) async fn delete<E: Env>(client: &Client<E>, range: Range) -> End {
     deleting.await.map(|count| range.report(count)).err().unwrap_or(End::Done)
 }
 
-/// The cluster gives no count, and an administrator wants to see a prefix that had no keys.
+/// Counts the keys in a range with a bounded scan. The deletion returns no count, but an administrator should notice
+/// when a prefix matched nothing.
 async fn count<E: Env>(client: &Client<E>, mut pages: Pages) -> Result<Count, End> {
     let (mut keys, mut bytes) = (0, 0);
     while !pages.is_done() && keys < COUNTED_KEYS_MAX && bytes < COUNTED_BYTES_MAX {

@@ -1,5 +1,5 @@
-//! `ctl recover`: gives up stores whose data are lost for good, so that their shards go on without them. Says first
-//! which shards lose what.
+//! `ctl recover`: gives up stores whose data are permanently lost, so that their shards can continue without them.
+//! First prints what each shard would lose.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -27,19 +27,19 @@ use crate::{
     types::KeyRange,
 };
 
-/// The time for replicas to catch up, while the preview depends on them.
+/// How long to wait for lagging replicas to catch up, if the preview depends on them.
 const FINAL_PATIENCE: Duration = Duration::from_secs(5);
 
-/// The shards, by what they have without the lost stores.
+/// The effect of a recovery: the shards, classified by what remains of them without the lost stores.
 #[derive(Debug, Default, PartialEq)]
 struct Toll {
-    /// The number of those with a majority.
+    /// The number of shards that keep their quorum.
     replicated: usize,
-    /// The keys of those with some replica.
+    /// The formatted key ranges of the shards that lose their quorum but keep a replica.
     outvoted: Vec<String>,
-    /// The keys of those without a replica.
+    /// The formatted key ranges of the shards that lose all replicas.
     gone: Vec<String>,
-    /// The ranges of both kinds, with neighbours joined.
+    /// The ranges of all shards that lose their quorum, with adjacent ranges merged.
     recovered: Vec<KeyRange>,
 }
 
@@ -78,7 +78,8 @@ impl Toll {
         if self.recovered.is_empty() {
             return print_line!("no transaction is torn");
         }
-        // A key that is only read counts too: the shard of a transaction's first key has the record of its commit.
+        // Reads count too, because the commit record is stored in the shard of a transaction's first key, even if that
+        // key is only read.
         print_line!("these transactions may be torn, so that only some of their writes remain, also on other keys:");
         self.recovered.iter().for_each(|keys| print_line!("  those that read or wrote a key {}", span(keys)));
         print_line!(
@@ -91,16 +92,17 @@ impl Toll {
         }
     }
 
-    /// Whether a recovered shard has a part of the etcd layer's range.
+    /// Returns whether a recovered shard overlaps the key range that is reserved for the etcd layer.
     fn reaches_etcd_rows(&self) -> bool {
         self.recovered.iter().any(|keys| keys.end.is_empty() || *keys.end > *RESERVED)
     }
 }
 
 impl<E: Env> Asker<'_, E> {
-    /// Gives up the stores that `wanted` names, then waits until every shard is served.
+    /// Previews the loss of the stores in `wanted`. If `is_sure` is set, gives them up and waits until every shard is
+    /// available.
     pub async fn recover(&self, wanted: &[String], is_sure: bool) -> End {
-        // The node asks all others for it, and so knows every store afterwards.
+        // Fetch the preview first. The node queries all other nodes for it, so its `/stores` is complete afterwards.
         let preview = match self.preview(wanted).await {
             Ok(preview) => preview,
             Err(why) => return refused(&why),
@@ -132,7 +134,8 @@ impl<E: Env> Asker<'_, E> {
         let gone: BTreeSet<_> = gone.chain(lost.iter().map(|store| store.id)).collect();
         let to_prophet = Lost { lost: names, stores: Some(gone.into_iter().collect()) };
         print_preview(&preview);
-        // Prophet would refuse such a store only after it has given up the ones before it.
+        // Reject a live store up front. Prophet would reject it too, but only after giving up the stores listed before
+        // it.
         if let Some(store) = running {
             return refused(&format!("{store} still answers, so no store is given up; drain it if it lives"));
         }
@@ -145,12 +148,12 @@ impl<E: Env> Asker<'_, E> {
             return refused(&why);
         }
         let end = self.wait_for(Goal::Served).await;
-        // The recovery releases these locks, so no later command can list the keys.
+        // Print the locked keys again: the recovery releases the locks, so no later command can list them.
         print_locked_keys(&preview, "may have lost");
         end
     }
 
-    /// The result of giving up `wanted`, by all nodes that are left.
+    /// Fetches the preview of giving up `wanted`, which the node computes from all remaining nodes.
     async fn preview(&self, wanted: &[String]) -> Result<Recovery, String> {
         let lost = wanted.iter().map(|name| format!("lost={}", utf8_percent_encode(name, NON_ALPHANUMERIC)));
         let path = format!("/recovery?{}", lost.collect::<Vec<_>>().join("&"));
@@ -174,8 +177,8 @@ impl<E: Env> Asker<'_, E> {
         }
     }
 
-    /// Waits until Prophet has decided it. If its group has lost the majority with the nodes that `to_prophet`
-    /// names, a member that is left goes on alone.
+    /// Tells Prophet to give up the `lost` stores, and retries until it has accepted. If Prophet lost its own quorum
+    /// with the nodes in `to_prophet`, a surviving member first continues alone.
     async fn give_up(&self, lost: &[Store], to_prophet: Lost) -> Result<(), String> {
         let mut commands = vec![("/prophet", json(to_prophet), None)];
         commands.extend(lost.iter().map(|store| ("/operators", json(Admin::GiveUp { store: store.id }), Some(store))));
@@ -188,7 +191,7 @@ impl<E: Env> Asker<'_, E> {
                     continue;
                 }
                 Ok(Answer { status: status @ (503 | 504), body, .. }) => reason(status, &body),
-                // Prophet misses a dead store some heartbeats later than `ctl status` does.
+                // Retry, because Prophet detects a dead store a few heartbeats later than `ctl status` does.
                 Ok(Answer { status: 400, body, .. }) if self.is_silent(*store).await => reason(400, &body),
                 Ok(Answer { status, body, .. }) => return Err(reason(status, &body)),
                 Err(error) => error.to_string(),
@@ -198,20 +201,21 @@ impl<E: Env> Asker<'_, E> {
             }
             report_once(why, &mut reported);
             self.env.sleep(PAUSE).await;
-            // Prophet's leader may have lost its majority since. Repeating a command changes nothing.
+            // Start over, since Prophet's leader may have lost its quorum in the meantime. The commands are idempotent.
             next = 0;
         }
         lost.iter().for_each(|store| print_line!("{store} is given up"));
         Ok(())
     }
 
-    /// Whether there is a store, and it does not answer now.
+    /// Returns whether `store` is given and currently does not respond.
     async fn is_silent(&self, store: Option<&Store>) -> bool {
         let Some(store) = store else { return false };
         self.get::<Status>("/status").await.is_ok_and(|status| status.silent_store_ids.contains(&store.id))
     }
 }
 
+/// Prints the reason for a retry, unless it equals the last one that was `reported`.
 fn report_once(why: String, reported: &mut String) {
     if why != *reported {
         eprintln!("matrixkv: {why}; trying again");
@@ -223,6 +227,7 @@ pub(super) fn keys_of(range: &Range) -> KeyRange {
     KeyRange { start: range.start_key(), end: range.end_key() }
 }
 
+/// Describes a key range in words.
 pub(super) fn span(keys: &KeyRange) -> String {
     let [start, end] = [&keys.start, &keys.end].map(|key| json(String::from_utf8_lossy(key)));
     match (keys.start.is_empty(), keys.end.is_empty()) {
@@ -237,7 +242,7 @@ fn print_silent(name: &str) {
     print_line!("{} does not answer either: start it first, or give it up as well", json(name));
 }
 
-/// The shards whose fate is not final.
+/// Returns the shards whose outcome may still improve as a replica catches up.
 fn unsettled(preview: &Recovery) -> impl Iterator<Item = &Outlook> {
     preview.shards.iter().filter(|shard| !shard.is_final)
 }
@@ -263,7 +268,7 @@ fn print_preview(preview: &Recovery) {
     }
 }
 
-/// Names the keys of healthy shards whose transactions have their commit record in a recovered shard.
+/// Prints the keys in healthy shards that are locked by a transaction whose commit record is in a recovered shard.
 fn print_locked_keys(preview: &Recovery, verb: &str) {
     if !preview.locked_keys.is_empty() {
         print_line!(
@@ -281,7 +286,7 @@ fn print_locked_keys(preview: &Recovery, verb: &str) {
     }
 }
 
-/// Says what can be rescued from the files that the lost stores have left behind.
+/// Prints what can be rescued from the quarantined files of the lost stores.
 fn print_files_aside(preview: &Recovery, toll: &Toll) {
     if preview.files_aside.is_empty() || toll.recovered.is_empty() {
         return;
@@ -291,7 +296,7 @@ fn print_files_aside(preview: &Recovery, toll: &Toll) {
     toll.recovered.iter().for_each(|keys| {
         print_line!("  they may have the only copy of acknowledged writes to the keys {}", span(keys));
     });
-    // Beside a working Prophet such a node has registered a successor at once.
+    // If Prophet keeps its quorum, such a node has already registered a new store, which rules out `take-back`.
     if !preview.prophet_keeps_majority {
         print_line!(
             "  if they are whole, `matrixkv take-back` on a stopped node loses no write; not after this recovery"
@@ -308,7 +313,7 @@ mod tests {
     #[test]
     fn the_ranges_of_torn_transactions_leave_out_the_shards_that_are_kept() {
         let mut toll = Toll::default();
-        // Both boundaries of the shard that is kept have the same text.
+        // Both boundaries of the surviving shard render as the same lossy UTF-8 text.
         let keys: [&[u8]; 5] = [b"", b"b", b"c\x80", b"c\x81", b""];
         let fates = [Fate::Empty, Fate::OneReplica, Fate::Kept, Fate::Empty];
         keys.windows(2).zip(fates).for_each(|(pair, fate)| toll.add(&Range::new(pair[0], pair[1]), fate));

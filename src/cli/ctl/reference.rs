@@ -1,4 +1,4 @@
-//! Generates `tests/snapshots/ctl.md` from the declaration of the command line. Only tests compile this module.
+//! Generates `tests/snapshots/ctl.md` from the clap definitions. This module is only compiled for tests.
 
 #[path = "../../../tests/support/generated.rs"]
 mod generated;
@@ -38,7 +38,7 @@ fn the_page_of_ctl_is_current() {
     keep_current("tests/snapshots/ctl.md", &page);
 }
 
-/// Adds the commands below `parent` that can be run, each with its whole name.
+/// Recursively collects the runnable subcommands of `parent`, each with its full name.
 fn collect<'a>(parent: &'a Command, prefix: &str, found: &mut Vec<(String, &'a Command)>) {
     for command in parent.get_subcommands().filter(|command| command.get_name() != "help" && !command.is_hide_set()) {
         let name = format!("{prefix}{}", command.get_name());

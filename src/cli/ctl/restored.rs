@@ -1,4 +1,5 @@
-//! `ctl restored`: follows a restore from snapshots of volumes, and makes the decisions for which it waits.
+//! `ctl restored`: monitors a restore from volume snapshots, and submits the administrator's decisions that it waits
+//! for.
 
 use std::time::Duration;
 
@@ -18,11 +19,11 @@ use crate::{
     text::printable,
 };
 
-/// The time for a node that was started a moment ago to open its port.
+/// How long to wait for a node that has just been started to open its port.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl<E: Env> Asker<'_, E> {
-    /// Waits until the restore is decided, and then until every shard is served.
+    /// Waits until the restore is decided, and then until every shard is available.
     pub async fn restored(&self, without: Vec<String>, accept_loss: bool) -> End {
         let started_by = self.env.now() + START_TIMEOUT.min(self.patience);
         while let Err(error) = ask(self.env, self.nodes, "GET", "/restored", &[]).await {
@@ -46,7 +47,7 @@ impl<E: Env> Asker<'_, E> {
     async fn await_decision(&self, without: Vec<String>, accept_loss: bool) -> Result<Restored, String> {
         let deadline = self.env.now() + self.patience;
         let mut restore: Restored = self.get("/restored").await?;
-        // A script may repeat the command after the decision.
+        // Stay idempotent: a script may rerun the command after the restore is decided.
         let is_given_up = |name: &String| {
             restore.given_up.iter().any(|store| store.name == *name || store.store_id.to_string() == *name)
         };

@@ -1,11 +1,11 @@
-//! Files of keys and values for `load` and `verify`: lines with a TAB, the same with escapes, or CSV.
+//! Parses the key-value files of `load` and `verify`: TSV, TSV with escapes, or CSV.
 //!
 //! Invariants:
 //! - a file whose first row has a TAB is read literally, unless an option or the header of escaped rows says otherwise.
-//!   A form that may mean two things is refused, and the error names the options that settle it;
+//!   Ambiguous input is rejected, and the error lists the options that resolve the ambiguity;
 //! - the whole file is read before a key is written, so a file with a bad line writes nothing;
-//! - a file with escaped rows comes from our own tools, which end each line. If its last line has no end, the file was cut
-//!   off, and is refused (test `an_export_that_is_cut_off_gives_no_shortened_value`).
+//! - a file with escaped rows comes from our own tools, which terminate every line. If its last line is unterminated,
+//!   the file is rejected as truncated (test `an_export_that_is_cut_off_gives_no_shortened_value`).
 
 use std::{
     collections::BTreeMap,
@@ -24,14 +24,14 @@ use crate::{
     text::{self, MARK},
 };
 
-/// The usual names of the two columns in a header row.
+/// Common names for the key column in a header row.
 const KEY_NAMES: [&str; 4] = ["key", "keys", "id", "name"];
 const VALUE_NAMES: [&str; 4] = ["value", "values", "val", "data"];
 
-/// The memory of a row beside its bytes, about.
+/// The approximate memory overhead of one row, in bytes, on top of its key and value.
 const ROW_MEMORY: u64 = 200;
 
-/// A header row may stand below a title, down to this line.
+/// The last line on which a header row is detected. A header may come below a title.
 const HEADER_LINE_MAX: usize = 10;
 
 const TITLE: &str = "this looks like a header row below a title; remove the rows above it and give --header, or give \
@@ -54,7 +54,7 @@ const UNCLOSED: &str = "the escaped rows that begin here have no closing line, s
 const TOO_LARGE: &str =
     "the rows may take a third of the memory of this process; use a larger machine, or smaller files";
 
-/// The remedy for a file that was cut off within a line.
+/// The advice for a file that was truncated in the middle of a line.
 const WHOLE_LINES: &str =
     "load or verify the whole lines, remove the last one, as in `sed '$d' FILE | matrixkv ctl load -`";
 
@@ -90,11 +90,11 @@ fn separator(text: &str) -> Result<char, String> {
     letter.filter(|letter| !"\"\r\n".contains(*letter)).ok_or_else(|| "expected one character, or `tab`".into())
 }
 
-/// Warnings, each with the first line that has caused it.
+/// Each warning, mapped to the number of the first line that caused it.
 type Warnings = BTreeMap<&'static str, usize>;
 
 impl RowsFile {
-    /// The pairs in the file. Warnings are printed, and an error names the line.
+    /// Reads all key-value pairs from the file, and prints any warnings. An error includes the line number.
     pub(super) fn read(&self) -> Result<Pairs, String> {
         let input = text::open_limited(&self.file, memory_max()).map_err(|error| self.unreadable(&error))?;
         let (pairs, warnings) = self.parse(input)?;
@@ -122,7 +122,7 @@ impl RowsFile {
         let mut bytes = 0;
         let memory_max = memory_max();
         for (place, piece) in text::lines(input).enumerate() {
-            // A cut within a character leaves bytes that are no text.
+            // Invalid UTF-8 may mean that the file was truncated in the middle of a character.
             let piece =
                 piece.map_err(|error| match rows.has_escaped_rows && error.kind() == ErrorKind::InvalidData {
                     true => format!("{}. Or it was cut off in that line: to {WHOLE_LINES}", unreadable(error)),
@@ -144,7 +144,8 @@ impl RowsFile {
     }
 }
 
-/// The limit of a file, and of the memory of its rows. All rows are held at once, and a load needs more beside them.
+/// Returns the limit, in bytes, for both the file's size and the memory of its rows. The limit is a third of the usable
+/// memory, because all rows are held at the same time and a load needs more on top.
 fn memory_max() -> u64 {
     static FOUND: LazyLock<u64> = LazyLock::new(|| memory::usable().map_or(u64::MAX, |bytes| bytes / 3));
     *FOUND
@@ -156,23 +157,25 @@ enum Layout {
     Csv(char),
 }
 
-/// A file that is being read.
+/// The state of parsing one file.
 struct Rows<'a> {
     options: &'a RowsFile,
-    /// The first line that is not blank decides it.
+    /// The file's layout, detected from the first non-blank line.
     layout: Option<Layout>,
     reader: PairReader,
     record: Record,
     warnings: Warnings,
     line: usize,
-    /// The line in which the current row begins.
+    /// The number of the line on which the current row starts.
     row_line: usize,
     has_rows: bool,
-    /// The line of the first row, if it has no value and is the only row so far.
+    /// The line number of the first row, if that row has no value and is the only row so far. Such a row may be a
+    /// title.
     bare_first_row: Option<usize>,
-    /// It stays set behind a closing line, since `scan` prints its later pages without escapes where it can.
+    /// Whether the file has had escaped rows. This stays set after a closing line, since `scan` prints later pages
+    /// without escapes where it can.
     has_escaped_rows: bool,
-    /// The line of a header of `scan` whose closing line has not come yet.
+    /// The line number of a `scan` header whose closing line has not been seen yet.
     unclosed_header: Option<usize>,
 }
 
@@ -194,7 +197,8 @@ impl<'a> Rows<'a> {
         }
     }
 
-    /// Takes the text up to an LF. A CR ends a line in CSV and in a file without any LF; elsewhere it is data.
+    /// Parses the input up to and including the next LF. A CR terminates a line in CSV and in a file without any LF.
+    /// Elsewhere it is data.
     fn piece(&mut self, piece: &str, is_first: bool) -> Result<(), String> {
         let has_cr_ends = is_first && !piece.ends_with('\n');
         let mut rest = piece;
@@ -203,7 +207,7 @@ impl<'a> Rows<'a> {
             if self.layout.is_none() && !first_line.trim().is_empty() {
                 self.layout = Some(self.layout_of(first_line, rest)?);
             }
-            // A single row may have a CR in its value.
+            // In a file with a single row, a CR may be part of the value.
             let is_one_row = rest.len() == piece.len() && !rest[first_line.len()..].contains(['\t', '\r']);
             let is_data = matches!(self.layout, Some(Layout::Tsv)) && (!has_cr_ends || is_one_row);
             let (line, others) = rest.split_at(if is_data { rest.len() } else { first_line.len() });
@@ -213,7 +217,7 @@ impl<'a> Rows<'a> {
         Ok(())
     }
 
-    /// `line` is the first one of `piece`.
+    /// Detects the file's layout from `line`, which is the first line of `piece`.
     fn layout_of(&mut self, line: &str, piece: &str) -> Result<Layout, String> {
         self.row_line = self.line + 1;
         let RowsFile { format, separator, .. } = *self.options;
@@ -243,7 +247,7 @@ impl<'a> Rows<'a> {
             return self.csv_line(line);
         }
         self.row_line = self.line;
-        // `cat` leaves the marks of its files.
+        // Strip byte order marks on any line, since `cat` keeps those of the files that it joins.
         let line = if self.reader.is_escaped { line } else { line.trim_start_matches(MARK) };
         if matches!(self.layout, Some(Layout::Csv(_))) { self.csv_line(line) } else { self.tsv_line(line) }
     }
@@ -254,14 +258,14 @@ impl<'a> Rows<'a> {
         let line = line.strip_suffix('\r').unwrap_or(line);
         let row = self.reader.row(line);
         self.has_escaped_rows |= self.reader.is_escaped;
-        // The other tools write more in their header, and no such closing line.
+        // Only `scan` writes this exact header and a closing line. Other tools write a longer header and no such line.
         if line == FIRST_LINE {
             self.unclosed_header.get_or_insert(self.row_line);
         } else if !self.reader.is_escaped {
             self.unclosed_header = None;
         }
-        // This comes before the line's own error, which a cut may have caused. A shell's `$(...)` drops the end of a
-        // closing line, and all rows are whole then.
+        // Report truncation before the line's own parse error, which truncation may have caused. An unterminated
+        // closing line is fine: a shell's `$(...)` strips the final newline, and all rows are complete.
         if self.has_escaped_rows && !has_end && line != END_OF_ESCAPES {
             return Err(format!(
                 "the last line has no line end, so the file seems to be cut off. To {WHOLE_LINES}. If that line is whole, \
@@ -305,8 +309,9 @@ impl<'a> Rows<'a> {
         }
     }
 
-    /// Whether this row is the header. In CSV, `key` and `value` are one without an option. Any other row that looks
-    /// like a header or a title is refused, unless an option says what it is.
+    /// Returns whether this row is a header that must be skipped. A CSV row `key,value` counts as one even without
+    /// `--header`. Any other row that looks like a header or a title is an error, unless an option says how to treat
+    /// it.
     fn skips(&mut self, key: &str, value: &str, is_csv: bool) -> Result<bool, String> {
         let is_first = !std::mem::replace(&mut self.has_rows, true);
         let is_skipped = is_first && self.options.header;
@@ -317,7 +322,8 @@ impl<'a> Rows<'a> {
         let names = [key, value].map(column_name);
         refuse_if(is_first && VALUE_NAMES.contains(&&*names[0]) && KEY_NAMES.contains(&&*names[1]), SWAPPED)?;
         let is_header = is_header(key, value);
-        // A spreadsheet saves a title with empty cells beside it. In a list of bare keys the next row has no value too.
+        // A spreadsheet saves a title as a row with empty cells next to it. In a list of keys without values, by
+        // contrast, the next row has no value either.
         let title = self.bare_first_row.take();
         if is_first && value.trim_matches('\t').is_empty() {
             self.bare_first_row = Some(self.row_line);
@@ -356,22 +362,22 @@ fn is_header(key: &str, value: &str) -> bool {
     is_name(column_name(key)) && is_name(column_name(value))
 }
 
-/// Whether `load` may refuse this row of text as ambiguous, unless it has escapes.
+/// Returns whether `load` might reject this row as ambiguous if it were written without escapes.
 pub(super) fn is_ambiguous(key: &str, value: &str) -> bool {
     is_quoted(key) || is_quoted(value) || is_padded(key) || is_header(key, value)
 }
 
-/// Bytes of the first line with its end, which may be a CR.
+/// Returns the length in bytes of the first line, including its terminator: LF, CR or CRLF.
 fn line_length(text: &str) -> usize {
     text.find(['\r', '\n']).map_or(text.len(), |end| end + if text[end..].starts_with("\r\n") { 2 } else { 1 })
 }
 
-/// The separator of a first line such as `sep=;`, which Excel knows.
+/// Parses the separator from an Excel-style first line such as `sep=;`.
 fn announced_separator(line: &str) -> Option<char> {
     line.trim_end_matches(['\r', '\n']).strip_prefix("sep=")?.parse().ok().filter(|separator| *separator != '\t')
 }
 
-/// Whether a spreadsheet may have put quotes around this field.
+/// Returns whether `field` looks as if a spreadsheet had quoted it.
 fn is_quoted(field: &str) -> bool {
     let inner = field.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
     inner.is_some_and(|inner| !inner.replace("\"\"", "").contains('"'))
@@ -389,7 +395,7 @@ mod tests {
         file: RowsFile,
     }
 
-    /// The rows as `key=value`, with `|` between them, and the warnings.
+    /// Parses `text`, and returns the rows as `key=value` joined by `|`, together with the warnings.
     fn parse(options: &str, text: &str) -> Result<(String, Vec<&'static str>), String> {
         let file = Line::parse_from(["load", "rows"].into_iter().chain(options.split_whitespace())).file;
         let (pairs, warnings) = file.parse(text.as_bytes())?;

@@ -24,13 +24,14 @@ use crate::{
     types::KeyRange,
 };
 
-/// Rows that a node gives at most for one request.
+/// The maximum number of rows that a node returns for one request.
 pub(super) const PAGE_ROWS: u64 = 10_000;
 
-/// Rows that a terminal or a page of JSON gets without `--limit` and `--all`.
+/// The row limit for a terminal or for JSON output, unless `--limit` or `--all` is given.
 const DEFAULT_ROWS: u64 = 100;
 
-/// While the output blocks, the cut is read at this interval. The stores end a cut after ten seconds without a page.
+/// The interval of keep-alive reads of the consistent snapshot while the output is blocked. Stores release a snapshot
+/// after ten seconds without a read.
 const KEEP_ALIVE: Duration = Duration::from_millis(2500);
 
 /// The options of `scan`.
@@ -66,19 +67,19 @@ pub struct Scan {
     pub(super) count_only: bool,
 }
 
-/// The rest of a range, which is read page by page.
+/// A cursor that reads a key range page by page.
 #[derive(Clone)]
 pub(super) struct Pages {
-    /// The start of the next page, or its end in a reverse scan; `None` behind the last one.
+    /// The start of the next page, or its end in a reverse scan. `None` after the last page.
     next: Option<Bytes>,
     end: Bytes,
-    /// The start of the range, if it is read backwards.
+    /// The start of the range in a reverse scan, and `None` in a forward scan.
     reverse_to: Option<Bytes>,
-    /// The parameter `consistent` of the first page.
+    /// The `consistent` query parameter of the first page.
     consistent: Option<bool>,
     is_keys_only: bool,
     wants_ttls: bool,
-    /// The cut that has the later pages of a consistent scan.
+    /// The ID of the consistent snapshot from which the remaining pages are read.
     cut: Option<String>,
 }
 
@@ -95,30 +96,30 @@ impl Pages {
         }
     }
 
-    /// The keys from `start` on that begin with `prefix`.
+    /// Creates a cursor over the keys that have `prefix`, starting at `start`.
     pub fn of_prefix(prefix: &str, start: &str) -> Pages {
         let start = start.max(prefix);
         let next = start.starts_with(prefix).then(|| Bytes::from(start.to_owned()));
         Pages::new(next, KeyRange::of_prefix(prefix.as_bytes()).end.into())
     }
 
-    /// The keys from `start` on and before `end`; to the last key if that is empty.
+    /// Creates a cursor over the keys in `[start, end)`. An empty `end` means unbounded.
     pub fn between(start: &str, end: &str) -> Pages {
         Pages::new(Some(start.to_owned().into()), end.to_owned().into())
     }
 
-    /// Reads the same keys backwards. No page is read yet.
+    /// Switches to reverse order. Must be called before the first page is read.
     fn reverse(&mut self) {
         self.reverse_to = self.next.take();
         self.next = self.reverse_to.is_some().then(|| self.end.clone());
     }
 
-    /// Whether all pages are read.
+    /// Returns whether all pages have been read.
     pub fn is_done(&self) -> bool {
         self.next.is_none()
     }
 
-    /// The path of the next page, with these further `parameters`.
+    /// Returns the request path for the next page, with the additional query `parameters`.
     fn path(&self, parameters: &str) -> String {
         let next = self.next.clone().unwrap_or_default();
         let range = match &self.reverse_to {
@@ -133,7 +134,7 @@ impl Pages {
         format!("/scan?{range}&{parameters}{moment}")
     }
 
-    /// The node's answer for the next page, whose request has these further `parameters`. An error is printed.
+    /// Requests the next page with the additional query `parameters`, and returns the response body. Prints any error.
     async fn ask<E: Env>(&mut self, client: &Client<E>, parameters: &str) -> Result<Bytes, End> {
         let path = self.path(parameters);
         self.next = None;
@@ -155,7 +156,8 @@ impl Pages {
         Ok(body)
     }
 
-    /// The rows of the next page, and the node's answer with those alone. An error is printed.
+    /// Reads the next page of up to `limit` rows. Returns the parsed page and the raw response body, and prints any
+    /// error.
     pub async fn read<E: Env>(&mut self, client: &Client<E>, limit: u64) -> Result<(Page, Bytes), End> {
         let keys_only = if self.is_keys_only { "&keys-only=true" } else { "" };
         let body = self.ask(client, &format!("limit={limit}{keys_only}")).await?;
@@ -164,8 +166,9 @@ impl Pages {
         Ok((page, body))
     }
 
-    /// As [`Self::read`], for an output of up to `rows_max` rows. A single response shows one moment by itself, and takes
-    /// none of the few slots for snapshots. If the output needs more pages, it begins again in a snapshot.
+    /// Reads the next page of an output of up to `rows_max` rows. A single response is consistent by itself, so this
+    /// first tries without a consistent snapshot, whose slots are scarce. If the output needs more than one page, the
+    /// scan restarts in a snapshot.
     async fn read_output<E: Env>(&mut self, client: &Client<E>, rows_max: u64) -> Result<(Page, Bytes), End> {
         let limit = rows_max.min(PAGE_ROWS);
         if self.consistent.is_none() {
@@ -180,7 +183,8 @@ impl Pages {
         self.read(client, limit).await
     }
 
-    /// Runs `print`, which blocks while the reader of the output pauses, and keeps the cut alive meanwhile.
+    /// Runs `print`, which blocks while the consumer of the output is slow, and keeps the consistent snapshot alive in
+    /// the meantime.
     async fn print<E: Env>(
         &self,
         client: &Client<E>,
@@ -194,12 +198,12 @@ impl Pages {
             if let Ok(printed) = tokio::time::timeout(KEEP_ALIVE, &mut printing).await {
                 return printed?;
             }
-            // If the cut is lost, the next page says so.
+            // Ignore errors: if the snapshot is lost, reading the next page will report it.
             let _ = client.request("GET", &self.path("limit=1&keys-only=true"), None, &[]).await;
         }
     }
 
-    /// The number of keys in all further pages. An error is printed.
+    /// Counts the keys in all remaining pages. Prints any error.
     async fn count<E: Env>(&mut self, client: &Client<E>) -> Result<u64, End> {
         let mut keys = 0;
         while !self.is_done() {
@@ -211,7 +215,7 @@ impl Pages {
         Ok(keys)
     }
 
-    /// Releases the cut of a consistent scan. If that fails, the cut expires by itself.
+    /// Releases the scan's consistent snapshot, if it has one. If the request fails, the snapshot expires by itself.
     async fn release<E: Env>(&mut self, client: &Client<E>) {
         if let Some(cut) = &self.cut.take() {
             let _ = client.request("DELETE", &format!("/cuts?{}", cut_parameter(cut)), None, &[]).await;
@@ -219,7 +223,7 @@ impl Pages {
     }
 }
 
-/// The parameter for the start or the end of a range. Only a key that is not UTF-8 needs base64.
+/// Formats the query parameter for the start or end of a range, using base64 only if the key is not UTF-8.
 fn bound(name: &str, key: &[u8]) -> String {
     match str::from_utf8(key) {
         Ok(_) => format!("{name}={}", percent_encode(key, NON_ALPHANUMERIC)),
@@ -254,10 +258,11 @@ pub(super) async fn scan<E: Env>(client: &Client<E>, scan: Scan) -> End {
         }
         return End::Done;
     }
-    // Rows in a file or a pipe do not show that some are missing. A page of JSON names its next key.
+    // Do not limit output to a file or a pipe, where missing rows would go unnoticed. A JSON page is safe to limit,
+    // since it includes the next key.
     let is_limited = !all && (out::is_json() || stdout().is_terminal());
     let mut left = limit.unwrap_or(if is_limited { DEFAULT_ROWS } else { u64::MAX });
-    // A program expects one object, which has the start of the next page.
+    // A program expects a single JSON object, which includes the start of the next page.
     let is_one_page = out::is_json() && !all;
     while left > 0 && !pages.is_done() {
         let read = if is_one_page { pages.read(client, left).await } else { pages.read_output(client, left).await };
@@ -275,7 +280,8 @@ pub(super) async fn scan<E: Env>(client: &Client<E>, scan: Scan) -> End {
             false => out::try_bytes(rows_text(&page.rows, &ttls_in(&body).map_err(io::Error::other)?).as_bytes()),
         };
         if let Err(error) = pages.print(client, print).await {
-            // A store keeps few cuts, so a few runs of `ctl scan | head` would fail all further ones.
+            // Release the snapshot before exiting. A store keeps only a few, so repeated runs of `ctl scan | head`
+            // would make further scans fail.
             pages.release(client).await;
             out::exit(&error);
         }
@@ -283,7 +289,7 @@ pub(super) async fn scan<E: Env>(client: &Client<E>, scan: Scan) -> End {
             break;
         }
     }
-    // A program may go on with the cut that it has got in the JSON.
+    // Keep the snapshot of an unfinished JSON scan, since the caller may use its ID to read more pages.
     if pages.is_done() || !out::is_json() {
         pages.release(client).await;
     }
@@ -295,10 +301,11 @@ pub(super) async fn scan<E: Env>(client: &Client<E>, scan: Scan) -> End {
     End::Done
 }
 
-/// The milliseconds of a row's TTL, and its stamp.
+/// A row's remaining TTL in milliseconds, and the Unix time from which it counts, if known. `None` if the row has no
+/// TTL.
 type RowTtl = Option<(u64, Option<u64>)>;
 
-/// The TTLs of the rows in the answer of a node.
+/// Extracts the TTL of each row from a `/scan` response.
 fn ttls_in(body: &[u8]) -> Result<Vec<RowTtl>, String> {
     #[derive(Deserialize)]
     struct Row {
@@ -313,11 +320,11 @@ fn ttls_in(body: &[u8]) -> Result<Vec<RowTtl>, String> {
     Ok(ttls)
 }
 
-/// The rows as they are, unless one of them has a TTL or needs escapes. Then two lines around all of them say so to
-/// `ctl load`.
+/// Formats rows as TSV. If any row has a TTL or needs escapes, all rows are escaped, and enclosed in a header and a
+/// closing line that tell `ctl load` so.
 fn rows_text(rows: &[(Bytes, Bytes)], ttls: &[RowTtl]) -> String {
     let plain: Option<String> = rows.iter().map(|(key, value)| plain_row(key, value)).collect();
-    // `load` would ask whether such a first row is a title.
+    // `load` would reject such a first row as a possible title.
     let has_title = rows.first().is_some_and(|(_, value)| value.is_empty())
         && rows.get(1).is_none_or(|(_, value)| !value.is_empty());
     if let Some(plain) = plain.filter(|_| !has_title && ttls.iter().all(Option::is_none)) {
@@ -334,11 +341,12 @@ fn rows_text(rows: &[(Bytes, Bytes)], ttls: &[RowTtl]) -> String {
     text + END_OF_ESCAPES + "\n"
 }
 
-/// A key in each line. All have escapes, since no line could say which of them do.
+/// Formats one key per line. Keys are always escaped, since this format has no header that could announce escapes.
 fn keys_text(rows: &[(Bytes, Bytes)]) -> String {
     rows.iter().map(|(key, _)| out::escape(key) + "\n").collect()
 }
 
+/// Formats a row without escapes, or returns `None` if `ctl load` would not read it back exactly.
 fn plain_row(key: &[u8], value: &[u8]) -> Option<String> {
     let (key, value) = out::plain(key).zip(out::plain(value))?;
     let is_plain = key.len() <= KEY_BYTES_MAX && !key.starts_with(MARK) && !PairReader::is_header(key);
@@ -358,7 +366,7 @@ mod tests {
     use super::*;
     use crate::cli::ctl::rows::RowsFile;
 
-    /// Any bytes, or pieces that mean something to a reader of rows.
+    /// Generates arbitrary bytes, or a sequence of fragments that are special to the row parser.
     fn field(pieces_min: usize) -> impl Strategy<Value = Vec<u8>> {
         let plain = vec!["a", "é", " ", "\\", "\\n", "#", "\"", ",", ";", "key", "value", "sep=", END_OF_ESCAPES];
         let odd = [&plain[..], &["\t", "\n", "\r", "\0", "\x1b", "\u{85}", "\u{feff}", FIRST_LINE]].concat();

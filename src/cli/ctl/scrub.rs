@@ -1,4 +1,4 @@
-//! `ctl verify` without a file: lets all nodes read their data, and waits for the result.
+//! `ctl verify` without a file: starts a scrub on all nodes, and waits for the result.
 
 use std::time::Duration;
 
@@ -16,9 +16,9 @@ use crate::{
 };
 
 const POLL_EVERY: Duration = Duration::from_millis(300);
-/// The time for which the nodes may go on repairing without progress.
+/// How long to keep waiting for repairs that make no progress.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(10);
-/// The time for which a replica that lags is compared again.
+/// How long to keep retrying the comparison of a lagging replica.
 const LAG_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(super) async fn verify<E: Env>(env: &E, client: &Client<E>, delete_lost: bool) -> End {
@@ -29,7 +29,8 @@ pub(super) async fn verify<E: Env>(env: &E, client: &Client<E>, delete_lost: boo
     }
 }
 
-/// A node that is being refilled has nothing to read, and so nothing that is damaged.
+/// Fails the verification if any shard lacks replicas. A node that is being rebuilt has no data to read, so its scrub
+/// would pass trivially.
 async fn has_all_replicas<E: Env>(client: &Client<E>) -> Result<End, End> {
     let answer = accepted(client.request("GET", "/status", None, &[]).await)?;
     let status: Status = decode(&answer.body).map_err(|why| refused(&why))?;
@@ -43,7 +44,7 @@ async fn has_all_replicas<E: Env>(client: &Client<E>) -> Result<End, End> {
 
 async fn run<E: Env>(env: &E, client: &Client<E>, delete_lost: bool) -> Result<Verified, End> {
     ask(client, Some(Verify::default())).await?;
-    // The keys of a report are only the first lost ones.
+    // A report lists only the first lost keys, so with more of them the wait ends by timeout.
     let is_settled = |store: &VerifiedStore| store.damaged == store.lost_keys.len() as u64;
     let verified = wait(env, client, is_settled).await?;
     if !delete_lost || verified.stores.iter().all(|store| store.lost_keys.is_empty()) {
@@ -56,7 +57,8 @@ async fn run<E: Env>(env: &E, client: &Client<E>, delete_lost: bool) -> Result<V
     wait(env, client, |store| store.damaged == 0).await
 }
 
-/// Asks again until each shard was compared in one of the answers. In a busy cluster each answer may lack another one.
+/// Repeats the comparison until every shard has been compared in at least one response. In a busy cluster, each
+/// response may skip a different shard.
 async fn compare_laggards<E: Env>(env: &E, client: &Client<E>, mut verified: Verified) -> Result<Verified, End> {
     let until = env.now() + LAG_TIMEOUT;
     while let Some(earlier) = verified.replicas.as_ref().filter(|found| !found.undecided.is_empty()) {
@@ -78,7 +80,8 @@ fn has_all_stores(verified: &Verified) -> bool {
     verified.stores.iter().all(|store| store.state == ScrubState::Done)
 }
 
-/// Gives the shards that `later` leaves undecided, or finds equal, the result that they had before.
+/// Merges the `earlier` comparison into `later`. A shard stays undecided only if both left it so, and differs if either
+/// found a difference.
 fn add_earlier(later: &mut Compared, earlier: &Compared) {
     let shards = later.equal + later.different.len() + later.undecided.len();
     later.undecided.retain(|shard| earlier.undecided.contains(shard));
@@ -88,13 +91,14 @@ fn add_earlier(later: &mut Compared, earlier: &Compared) {
     later.equal = shards.saturating_sub(later.different.len() + later.undecided.len());
 }
 
+/// Sends `order` to `POST /verify`, or fetches the progress if it is `None`.
 async fn ask<E: Env>(client: &Client<E>, order: Option<Verify>) -> Result<Verified, End> {
     let body = order.as_ref().map(|order| serde_json::to_vec(order).expect("it is JSON")).unwrap_or_default();
     let answer = client.request(if order.is_some() { "POST" } else { "GET" }, "/verify", None, &body).await;
     decode(&accepted(answer)?.body).map_err(|why| refused(&why))
 }
 
-/// Waits until no store reads any more, and each `is_settled` or repairs nothing more.
+/// Polls until no store is scrubbing, and either all stores satisfy `is_settled` or repairs stop making progress.
 async fn wait<E: Env>(env: &E, client: &Client<E>, is_settled: fn(&VerifiedStore) -> bool) -> Result<Verified, End> {
     let style = ProgressStyle::with_template("verifying {wide_bar} {bytes}/{total_bytes} ({eta} left)");
     let bar = ProgressBar::new(0).with_style(style.expect("the template is sound"));

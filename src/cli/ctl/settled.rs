@@ -1,5 +1,5 @@
-//! `ctl settled`: waits until the cluster is healthy, fully replicated, balanced and calm, and reports how long that
-//! took.
+//! `ctl settled`: waits until the cluster is healthy, fully replicated, balanced and free of moves, and reports how
+//! long that took.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,37 +30,37 @@ use crate::{
     wire::ProblemCode,
 };
 
-/// The interval at which the cluster is looked at.
+/// The interval at which the cluster's state is polled.
 const PAUSE: Duration = Duration::from_millis(500);
-/// Disks are alike if their capacities differ by this part at most.
+/// Two disks count as equal if their capacities differ by at most the capacity divided by this value.
 const LIKE_CAPACITY_PART: u64 = 50;
 
-/// The conditions for a settled cluster.
+/// The conditions that a cluster must meet to count as settled.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Demand {
-    /// Voters of each shard, if the cluster's own setting is not meant.
+    /// The required number of voters per shard, or `None` to use the cluster's setting.
     pub replicas: Option<usize>,
-    /// The number of stores in use, if it matters.
+    /// The required number of stores that are up, if any.
     pub stores: Option<u64>,
-    /// The difference from an even share that a store may have, in percent.
+    /// How far a store's replica or leader count may deviate from the average, in percent.
     pub even: f64,
-    /// The time during which nothing may move.
+    /// The length of the quiet period, during which nothing may move.
     pub calm: Duration,
-    /// The time within which the calm must begin.
+    /// How long to wait for the quiet period to begin.
     pub patience: Duration,
 }
 
-/// The state of the cluster at one moment.
+/// The result of one poll of the cluster.
 struct Look {
     shards: usize,
     stores: usize,
     /// The number of operators that Prophet's leader has started.
     begun: u64,
-    /// The first condition that is not met.
+    /// A description of the first unmet condition, or `None` if all are met.
     wrong: Option<String>,
 }
 
-/// The beginning of a time in which nothing has moved.
+/// The start of the current quiet period, with the operator and shard counts at that time.
 struct Calm {
     since: Instant,
     begun: u64,
@@ -81,7 +81,7 @@ pub(super) async fn settled<E: Env>(env: &E, nodes: &[String], demand: Demand) -
             Ok(Look { wrong: Some(why), .. }) | Err(Unseen { why, .. }) => Some(why),
             Ok(look) => {
                 let calm = calm.get_or_insert(Calm { since: now, begun: look.begun, shards: look.shards });
-                // A merge is no operator.
+                // Merges do not run as operators, so detect them by a drop in the shard count.
                 if look.begun != calm.begun || look.shards < calm.shards {
                     Some("something moved".into())
                 } else if now.since(calm.since) >= demand.calm {
@@ -133,7 +133,7 @@ async fn look<E: Env>(env: &E, nodes: &[String], demand: Demand) -> Result<Look,
     let busy = (running > 0).then(|| format!("{running} operators are under way"));
     let others = demand.stores.filter(|wanted| *wanted != up.len() as u64);
     let others = others.map(|wanted| format!("{} stores are in use, not {wanted}", up.len()));
-    // The diagnosis names the cause of most other findings, so it comes before them.
+    // Report health problems first, since they explain most of the other unmet conditions.
     let wrong = others.or_else(|| judge_health(health, replicas)).or(replicated).or(busy);
     let wishes = Wishes::of(&get(env, nodes, "/config").await?);
     let in_use: Vec<&Store> = stores.stores.iter().filter(|store| up.contains(&store.store_id)).collect();
@@ -141,12 +141,14 @@ async fn look<E: Env>(env: &E, nodes: &[String], demand: Demand) -> Result<Look,
     Ok(Look { shards: shards.len(), stores: up.len(), begun: operators.total, wrong })
 }
 
-/// The replicas that a cluster wants, or one on each of its stores if those are fewer and can still lose one.
+/// Returns the number of replicas to wait for: `wanted`, reduced to the number of stores, but not below the number
+/// needed to survive a failure.
 fn attainable(wanted: usize, stores: usize) -> usize {
     wanted.min(stores.max(REDUNDANT))
 }
 
-/// An administrator who waits for fewer replicas than the cluster wants knows of that risk.
+/// Returns the first health problem that is more than a notice. Under-replication is ignored if the administrator asked
+/// for fewer `replicas` than the cluster wants, and has thus accepted that risk.
 fn judge_health(health: Status, replicas: usize) -> Option<String> {
     let is_known = |problem: &Problem| replicas < health.replicas && problem.is(ProblemCode::FewReplicas);
     let mut problems = health.problems.iter().filter(|problem| problem.severity != Severity::Notice);
@@ -154,7 +156,7 @@ fn judge_health(health: Status, replicas: usize) -> Option<String> {
 }
 
 fn judge_shards(shards: &[Shard], up: &BTreeSet<u64>, replicas: usize) -> Option<String> {
-    // A new cluster has its first shard soon after its first store.
+    // A new cluster creates its first shard shortly after its first store, so an empty list is not settled.
     let none = shards.is_empty().then(|| "no shard is known yet".into());
     none.or_else(|| shards.iter().find_map(|shard| judge_shard(shard, up, replicas)))
 }
@@ -172,13 +174,13 @@ fn judge_shard(shard: &Shard, up: &BTreeSet<u64>, replicas: usize) -> Option<Str
     (leaders != 1).then(|| format!("shard {id} has {leaders} leaders"))
 }
 
-/// The settings that make shares uneven on purpose.
+/// The cluster settings that deliberately make the distribution of replicas or leaders uneven.
 #[derive(Default)]
 struct Wishes {
     location_labels: Vec<String>,
     avoid_leaders: Vec<String>,
     prefer_leaders: Vec<(String, String)>,
-    /// `high-space-ratio` and `low-space-ratio`.
+    /// The values of `high-space-ratio` and `low-space-ratio`.
     space_ratios: Vec<f64>,
 }
 
@@ -198,14 +200,14 @@ impl Wishes {
         }
     }
 
-    /// The number of those ratios that the store's disk is above.
+    /// Returns how many of the space ratios the store's disk usage exceeds.
     fn fullness(&self, store: &Store) -> usize {
         let used = store.capacity.saturating_sub(store.available) as f64;
         self.space_ratios.iter().filter(|ratio| used > **ratio * store.capacity as f64).count()
     }
 
-    /// `stores` in groups with like disks, since Prophet fills them by their capacity. One that is fuller than the
-    /// emptiest of `all` holds only what fits, and is in no group.
+    /// Groups `stores` by similar disk capacity, since Prophet fills stores in proportion to capacity. A store that
+    /// exceeds more space ratios than the emptiest of `all` holds only what fits, and is left out.
     fn by_disk<'a>(&self, stores: &[&'a Store], all: &[&Store]) -> Vec<Vec<&'a Store>> {
         let least = all.iter().map(|store| self.fullness(store)).min();
         let mut stores = Vec::from_iter(stores.iter().copied().filter(|store| Some(self.fullness(store)) == least));
@@ -214,8 +216,8 @@ impl Wishes {
         groups.map(<[_]>::to_vec).collect()
     }
 
-    /// The groups of stores that should hold equal shares. Each zone gets its replicas, however few stores it has and
-    /// whatever their disks are.
+    /// Returns the groups of stores that should hold equal numbers of replicas. Each zone gets its share of replicas
+    /// regardless of its number of stores and their disks, so unequal zones are compared separately.
     fn holders<'a>(&self, stores: &[&'a Store]) -> Vec<Vec<&'a Store>> {
         let mut zones: BTreeMap<_, Vec<&Store>> = BTreeMap::new();
         let by_default = stores.iter().all(|store| store.labels.iter().any(|(name, _)| name == ZONE_LABEL));
@@ -231,7 +233,7 @@ impl Wishes {
         zones.values().flat_map(|zone| self.by_disk(zone, stores)).collect()
     }
 
-    /// The stores that should lead equal shares: the most welcome ones.
+    /// Returns the stores that should have equal numbers of leaders: those that the leader settings rank highest.
     fn leaders<'a>(&self, stores: &[&'a Store]) -> Vec<&'a Store> {
         let dislike = |store: &Store| {
             let is_preferred = self.prefer_leaders.iter().all(|label| store.labels.contains(label));
@@ -242,6 +244,7 @@ impl Wishes {
     }
 }
 
+/// Describes the first store whose replica or leader count is more than `even` percent off the average of its group.
 fn judge_shares(shards: &[Shard], stores: &[&Store], wishes: &Wishes, even: f64) -> Option<String> {
     let (mut held, mut led) = (BTreeMap::new(), BTreeMap::new());
     for replica in shards.iter().flat_map(|shard| &shard.replicas) {
@@ -251,12 +254,12 @@ fn judge_shares(shards: &[Shard], stores: &[&Store], wishes: &Wishes, even: f64)
     let judge = |group: &[&Store], counts: &BTreeMap<u64, f64>, what: &str| {
         let count = |store: &&Store| counts.get(&store.store_id).copied().unwrap_or_default();
         let average = group.iter().map(count).sum::<f64>() / group.len() as f64;
-        // A difference of one counts as even.
+        // Always tolerate a difference of one.
         let off = group.iter().find(|store| (count(store) - average).abs() > (average * even / 100.0).max(1.0))?;
         Some(format!("store {} has {} {what}; the average of its peers is {average:.0}", off.store_id, count(off)))
     };
     let replicas = wishes.holders(stores).iter().find_map(|group| judge(group, &held, "replicas"));
-    // A store with a small or full disk has fewer replicas that could lead.
+    // Compare leader counts by disk too, since a store with a small or full disk has fewer replicas that could lead.
     replicas.or_else(|| {
         wishes.by_disk(&wishes.leaders(stores), stores).iter().find_map(|group| judge(group, &led, "leaders"))
     })

@@ -1,4 +1,4 @@
-//! Answers of the API as text for people.
+//! Renders API responses as human-readable text.
 
 use std::{
     collections::BTreeMap,
@@ -23,11 +23,11 @@ use crate::{
 
 use comfy_table::Table;
 
-/// An answer as text, and the end of its command.
+/// A response rendered as lines of text, and the resulting status of the command.
 pub(super) struct Shown {
     pub lines: Vec<String>,
     pub end: End,
-    /// The place of a shard in the answer to `/shards`, if only that one was asked for.
+    /// The index of a shard in the `/shards` response, if the command asked for only that shard.
     pub shard: Option<usize>,
 }
 
@@ -49,7 +49,7 @@ impl Shown {
     }
 }
 
-/// The names of nodes by the number of their store.
+/// Node names by store ID.
 pub(super) struct Names(BTreeMap<u64, String>);
 
 impl Names {
@@ -57,7 +57,7 @@ impl Names {
         Names(stores.iter().map(|store| (store.store_id, printable(&store.name))).collect())
     }
 
-    /// `text` with the name of its node before each store that lacks it: `node0 (store-7)`.
+    /// Returns `text` with the node name added to each store reference that lacks it, as in `node0 (store-7)`.
     pub fn add_to(&self, text: &str) -> String {
         let mut parts = text.split("store-");
         let mut named = printable(parts.next().unwrap_or_default());
@@ -78,7 +78,7 @@ impl Names {
     }
 }
 
-/// `/status`: one line if the cluster is healthy, otherwise a paragraph for each problem.
+/// Renders `/status`: a summary, and a paragraph for each problem.
 pub(super) fn status(status: Status, now: Duration) -> Shown {
     let Status { healthy, stores, shards, replicas, problems, last_backup, last_point, .. } = status;
     let state = if healthy { "healthy" } else { "NOT healthy" };
@@ -102,7 +102,7 @@ pub(super) fn status(status: Status, now: Duration) -> Shown {
     Shown { lines, end: if healthy { End::Done } else { End::Unhealthy }, shard: None }
 }
 
-/// `/status?can-stop=NODE`.
+/// Renders `/status?can-stop=NODE`.
 pub(super) fn can_stop(status: Status, node: &str) -> Shown {
     let can_stop = &status.can_stop;
     let (verdict, end) = match can_stop {
@@ -114,13 +114,13 @@ pub(super) fn can_stop(status: Status, node: &str) -> Shown {
     Shown { lines: std::iter::once(verdict).chain(obstacles).chain(zones(&status)).collect(), end, shard: None }
 }
 
-/// The notices about zones. They forbid nothing, but matter to one who takes nodes away.
+/// Returns the notices about zones. These block nothing, but matter to an administrator who is removing nodes.
 pub(super) fn zones(status: &Status) -> impl Iterator<Item = String> {
     let notices = status.problems.iter().filter(|problem| problem.is(ProblemCode::Zones));
     notices.map(|problem| format!("NOTICE: {}", printable(&problem.what)))
 }
 
-/// `/shards`.
+/// Renders `/shards` as a table.
 pub(super) fn shards(shards: Shards, names: &Names) -> Shown {
     table_of(shards.all(), names).into()
 }
@@ -148,13 +148,13 @@ fn table_of(shards: &[Shard], names: &Names) -> String {
     table.to_string()
 }
 
-/// One shard of `/shards`.
+/// Renders the shard `id` from `/shards`.
 pub(super) fn shard(shards: Shards, id: u64, names: &Names) -> Shown {
     let found = first_shard(&shards, names, |shard| shard.shard_id == id);
     found.unwrap_or_else(|| Shown::missing(format!("there is no shard {id}")))
 }
 
-/// The shard of `/shards` that holds `key`.
+/// Renders the shard from `/shards` that contains `key`.
 pub(super) fn place(shards: Shards, key: &str, names: &Names) -> Shown {
     let holds = |Shard { range, .. }: &Shard| {
         KeyRange { start: range.start_key(), end: range.end_key() }.contains(key.as_bytes())
@@ -168,12 +168,12 @@ fn first_shard(shards: &Shards, names: &Names, is_wanted: impl Fn(&Shard) -> boo
     Some(Shown { shard: Some(place), ..table_of(&shards.all()[place..=place], names).into() })
 }
 
-/// `/explain`.
+/// Renders `/explain`, with node names added to the stores.
 pub(super) fn explanation(Explained { explanation, .. }: Explained, names: &Names) -> Shown {
     explanation.iter().map(|line| names.add_to(line)).collect::<Vec<_>>().into()
 }
 
-/// `/operators`.
+/// Renders `/operators`: a table of operators, followed by the recent decisions.
 pub(super) fn operators(Operators { running, recent, decisions, .. }: Operators, names: &Names) -> Shown {
     let mut table = table(&["shard", "kind", "steps", "why", "outcome", "age"]);
     for operator in running.iter().chain(&recent) {
@@ -194,7 +194,7 @@ pub(super) fn operators(Operators { running, recent, decisions, .. }: Operators,
     [table.to_string()].into_iter().chain(decisions).collect::<Vec<_>>().into()
 }
 
-/// `/config`.
+/// Renders `/config` as a table.
 pub(super) fn settings(Settings { settings, .. }: Settings) -> Shown {
     let mut table = table(&["key", "value", "meaning"]);
     for setting in settings {
@@ -203,7 +203,7 @@ pub(super) fn settings(Settings { settings, .. }: Settings) -> Shown {
     table.to_string().into()
 }
 
-/// `/stores`.
+/// Renders `/stores` as a table.
 pub(super) fn stores(Stores { fresh, stores }: Stores) -> Shown {
     let mut table =
         table(&["store", "name", "state", "raft", "internal RPC", "shards", "leaders", "free", "last heartbeat"]);
@@ -216,7 +216,7 @@ pub(super) fn stores(Stores { fresh, stores }: Stores) -> Shown {
             printable(&store.client_address),
             store.shard_count.to_string(),
             store.leader_count.to_string(),
-            // A store reports its disk with its first heartbeat.
+            // The capacity is unknown until the store's first heartbeat.
             if store.capacity == 0 { "-".into() } else { indicatif::HumanBytes(store.available).to_string() },
             store.last_heartbeat_ms_ago.map_or_else(|| "no heartbeat".into(), |ms| format!("{} ago", seconds(ms))),
         ]);
@@ -224,7 +224,7 @@ pub(super) fn stores(Stores { fresh, stores }: Stores) -> Shown {
     format!("{table}{}", freshness(fresh)).into()
 }
 
-/// `/prophet`.
+/// Renders `/prophet` as a table of members.
 pub(super) fn prophet(Prophet { fresh, cluster_id, leader, members }: Prophet) -> Shown {
     let mut table = table(&["member", "name", "peer", "client URL", "RPC", "role"]);
     for member in members {
@@ -245,7 +245,7 @@ pub(super) fn prophet(Prophet { fresh, cluster_id, leader, members }: Prophet) -
     format!("cluster {cluster_id}\n{table}{}", freshness(fresh)).into()
 }
 
-/// `/users`.
+/// Renders `/users` as a table.
 pub(super) fn users(Users { users, .. }: Users) -> Shown {
     let has_keyspaces = users.iter().any(|user| user.keyspace.is_some());
     let has_old_tokens = users.iter().any(|user| user.old_tokens_end.is_some());
@@ -267,19 +267,19 @@ pub(super) fn users(Users { users, .. }: Users) -> Shown {
     table.to_string().into()
 }
 
-/// A second since 1970 as a date in UTC.
+/// Formats a Unix time in seconds as a UTC timestamp.
 fn date(seconds: u64) -> String {
-    // The library cannot write a year with five digits.
+    // The end of the year 9999. `humantime` cannot format a later time.
     const LAST: u64 = 253_402_300_799;
     humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds.min(LAST))).to_string()
 }
 
-/// A value as JSON, so a text with its quotes.
+/// Serializes `value` as JSON. A string keeps its quotes.
 pub(super) fn json(value: impl Serialize) -> String {
     serde_json::to_string(&value).expect("the types of the API are JSON")
 }
 
-/// The name that a variant has in the API.
+/// Returns the name that an enum variant has in the JSON API.
 pub(super) fn word(variant: impl Serialize) -> String {
     json(variant).replace('"', "")
 }

@@ -1,11 +1,11 @@
-//! `ctl timeline`: the recent events of the cluster, a line for each.
+//! `ctl timeline`: prints the cluster's recent events, one per line.
 
 use std::time::{Duration, UNIX_EPOCH};
 
 use super::show::{Names, Shown};
 use crate::{api::timeline::Timeline, text::printable};
 
-/// The end of the year 9999, beyond which a time cannot be printed.
+/// The Unix time of the end of the year 9999. A later time cannot be formatted.
 const SECONDS_MAX: u64 = 253_402_300_799;
 
 pub(super) fn show(Timeline { events, missing_nodes, .. }: Timeline, names: &Names) -> Shown {

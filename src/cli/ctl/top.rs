@@ -1,4 +1,5 @@
-//! `ctl top`: who makes the load. A terminal shows it anew until Ctrl-C; a pipe gets it once.
+//! `ctl top`: shows the sources of the cluster's load. The output refreshes until Ctrl-C on a terminal, and is printed
+//! once otherwise.
 
 use std::{
     io::{IsTerminal, stdout},
@@ -16,9 +17,9 @@ use crate::{
 };
 
 const REFRESH_EVERY: Duration = Duration::from_secs(2);
-/// Moves the cursor to the top, and clears the screen.
+/// The ANSI sequence that moves the cursor to the top and clears the screen.
 const CLEAR: &str = "\x1b[H\x1b[2J";
-/// Slow requests that are shown as text.
+/// The maximum number of slow requests in the text output.
 const SLOW_SHOWN: usize = 5;
 
 pub(super) async fn top<E: Env>(env: &E, nodes: &[String], once: bool) -> End {

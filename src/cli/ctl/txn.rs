@@ -1,4 +1,4 @@
-//! `ctl txn`: sends the transaction in a file, and prints the result of each step.
+//! `ctl txn`: runs the transaction from a JSON file, and prints the result of each step.
 
 use std::{
     io::{IsTerminal, stdin},
@@ -17,7 +17,7 @@ use crate::{
     text,
 };
 
-/// The limit of the file. By default, a node takes an eighth of that.
+/// The maximum size of the transaction file. By default, a node accepts only an eighth of this.
 const FILE_BYTES_MAX: u64 = 64 << 20;
 
 /// The options of `txn`.

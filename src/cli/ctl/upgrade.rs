@@ -1,4 +1,4 @@
-//! `ctl upgrade`: shows the versions of all nodes, or finishes an upgrade that they hold open.
+//! `ctl upgrade`: shows the versions of all nodes, or finalizes an upgrade that the nodes hold open.
 
 use std::time::Duration;
 
@@ -16,14 +16,16 @@ use crate::{
 };
 
 const POLL_EVERY: Duration = Duration::from_secs(1);
-/// A node that runs hears of the command and answers within a few heartbeats.
+/// The interval at which the nodes that still block the upgrade are printed. A running node acknowledges the command
+/// within a few heartbeats.
 const NAME_EVERY: Duration = Duration::from_secs(30);
 
 pub(super) async fn show<E: Env>(env: &E, nodes: &[String]) -> End {
     report(ask(env, nodes, "GET", "/upgrade", &[]).await)
 }
 
-/// The command is repeated, since the asked node keeps it only in memory.
+/// Finalizes the upgrade and waits for it to complete. The request is resent on every poll, because the receiving node
+/// keeps it only in memory.
 pub(super) async fn finish<E: Env>(env: &E, nodes: &[String], timeout: Duration) -> End {
     let (body, deadline) = (show::json(UpgradeCommand::Finish {}), env.now() + timeout);
     let (mut has_begun, mut name_at) = (false, env.now());
@@ -57,6 +59,7 @@ pub(super) async fn finish<E: Env>(env: &E, nodes: &[String], timeout: Duration)
     }
 }
 
+/// Prints the nodes that the upgrade is still waiting for.
 fn name_awaited(upgrade: &Upgrade) {
     let awaited = upgrade.nodes.iter().filter(|node| node.holds || node.folder < upgrade.newest_version);
     let (holding, others): (Vec<_>, Vec<_>) = awaited.partition(|node| node.holds);

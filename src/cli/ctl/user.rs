@@ -1,4 +1,5 @@
-//! `ctl user`: users and their tokens. A token is made here, and the cluster gets its hash alone.
+//! `ctl user`: manages users and their tokens. Tokens are generated locally, and the cluster only receives their
+//! hashes.
 
 use std::{fs, path::PathBuf, time::Duration};
 
@@ -26,9 +27,9 @@ use crate::{
     text::{expand_home, printable},
 };
 
-/// Bytes of a token.
+/// The number of random bytes in a token.
 const TOKEN_BYTES: usize = 32;
-/// The time for which `add` waits for a new cluster, and the interval at which it checks.
+/// How long `user add` waits for a new cluster to form.
 const FORMING_TIMEOUT: Duration = Duration::from_secs(60);
 const FORMING_POLL: Duration = Duration::from_millis(200);
 
@@ -82,12 +83,13 @@ pub enum UserCommand {
 }
 
 impl UserCommand {
-    /// Carries out `--save-ca`. It comes before the command, whose token would be shown only once.
+    /// Writes the CA certificates for `--save-ca`. This runs before the user is added, so that a failure here does not
+    /// cost the new token, which is shown only once.
     pub(super) fn save_ca(&self, tls: Option<&TlsFiles>) -> Result<(), String> {
         let UserCommand::Add { save_ca: Some(path), .. } = self else { return Ok(()) };
         let certificates = tls.ok_or("--save-ca needs --secret or --ca")?.ca_pem()?;
         let path = expand_home(path);
-        // The path may be that of the secret itself.
+        // Never overwrite a private key: the path may point to the secret itself.
         if path.is_file() && fs::read_to_string(&path).is_ok_and(|text| text.contains("PRIVATE KEY")) {
             return Err(format!("--save-ca: {} has a private key, and is not replaced", path.display()));
         }
@@ -95,8 +97,8 @@ impl UserCommand {
     }
 }
 
-/// Waits until a cluster that was just started can take a user, or until waiting cannot help. The command that follows
-/// reports any trouble that is left.
+/// Waits until a newly started cluster can accept a user, or until an error shows that waiting cannot help. The
+/// subsequent command reports any remaining problem.
 pub(super) async fn wait_for_cluster<E: Env>(env: &E, nodes: &[String]) {
     let mut progress = Progress::new(env.now());
     let formed = async {
@@ -177,7 +179,8 @@ pub(super) async fn run<E: Env>(env: &E, nodes: &[String], command: UserCommand)
             let done = format!("{name} is removed");
             print_done(send(env, nodes, Change::Remove { name }).await, done)
         }
-        // Prophet exempts this user from the rule for the first one, and the next restore would remove it.
+        // Reject the reserved name: Prophet exempts it from the rule for the first user, and the next restore would
+        // remove it.
         UserCommand::Add { name, .. } if name == crate::types::User::RESTORER => {
             usage(&format!("the name {name} is reserved for `ctl restore`; choose another one"))
         }
@@ -219,7 +222,8 @@ async fn add<E: Env>(env: &E, nodes: &[String], user: User) -> End {
         warn_of_empty_keyspace(env, nodes, &name, keyspace.as_deref()).await;
     }
     let before = find(env, nodes, &name).await;
-    // Although it is the default: a node of an older build refuses the field, instead of giving the whole keyspace.
+    // Send the field although it is the default, so that a node of an older build rejects the request instead of
+    // granting the whole keyspace.
     let prefixes_apply = user.prefixes_apply.then_some(true);
     let put = |token_hash| Change::Put { name, token_hash, role, read, write, keyspace, prefixes_apply, backup };
     let end = issue_token(env, nodes, &user.name, put).await;
@@ -239,7 +243,7 @@ async fn add<E: Env>(env: &E, nodes: &[String], user: User) -> End {
     end
 }
 
-/// Each of `rights` as its option, with whether `user` has it by any of its own.
+/// Formats each of `rights` as its command-line option, paired with whether the rights of `user` imply it.
 fn rights_held(rights: &Rights, user: &User) -> Vec<(String, bool)> {
     let is_admin = user.role == Role::Admin;
     let covers = |prefixes: &[String], prefix: &str| prefixes.iter().any(|outer| prefix.starts_with(outer));
@@ -259,13 +263,13 @@ fn rights_held(rights: &Rights, user: &User) -> Vec<(String, bool)> {
     held
 }
 
-/// The user `name`, if there is one and the list can be read.
+/// Returns the user `name`, or `None` if it does not exist or the users cannot be listed.
 async fn find<E: Env>(env: &E, nodes: &[String], name: &str) -> Option<User> {
     let Users { users, .. } = look(env, nodes, "/users").await.ok()?;
     users.into_iter().find(|user| user.name == name)
 }
 
-/// Sends a change, and names the nodes that do not know it yet.
+/// Sends a change to `POST /users`, and warns about nodes that have not received it yet.
 async fn send<E: Env>(env: &E, nodes: &[String], change: Change) -> Result<Answer, RequestError> {
     let answer = ask(env, nodes, "POST", "/users", show::json(change).as_bytes()).await;
     if let Ok(Answer { status: 200, body, .. }) = &answer
@@ -280,7 +284,8 @@ async fn send<E: Env>(env: &E, nodes: &[String], change: Change) -> Result<Answe
     answer
 }
 
-/// Makes a token for the user `name`, and sends the `change` with its hash. Prints the token unless that is refused.
+/// Generates a token for the user `name`, and sends the `change` that is built from its hash. Prints the token unless
+/// the change certainly failed.
 async fn issue_token<E: Env>(env: &E, nodes: &[String], name: &str, change: impl FnOnce(String) -> Change) -> End {
     let Some(token) = new_token() else { return refused("the system gives no random numbers") };
     let answer = send(env, nodes, change(hash_digits(token.as_bytes()))).await;
@@ -295,7 +300,7 @@ async fn issue_token<E: Env>(env: &E, nodes: &[String], name: &str, change: impl
     end
 }
 
-/// Prints the end of a change of rights, with the `user` as it is now.
+/// Prints the result of a grant or revocation, with the current rights of `user` if they are known.
 fn print_rights(answer: Result<Answer, RequestError>, user: Option<User>) -> End {
     match user {
         Some(user) => print_done(answer, show::users(Users { users: vec![user], error: String::new() })),
@@ -303,7 +308,7 @@ fn print_rights(answer: Result<Answer, RequestError>, user: Option<User>) -> End
     }
 }
 
-/// Warns if the user `name` would find no keys as a client of etcd, in a cluster that has such clients.
+/// Warns if the user `name` would see an empty keyspace through the etcd API, in a cluster where that API is in use.
 async fn warn_of_empty_keyspace<E: Env>(env: &E, nodes: &[String], name: &str, shared: Option<&str>) {
     let Ok(answer) = ask(env, nodes, "GET", "/keyspaces", &[]).await else { return };
     let Ok(Keyspaces { mut keyspaces, .. }) = serde_json::from_slice(&answer.body) else { return };
@@ -314,7 +319,7 @@ async fn warn_of_empty_keyspace<E: Env>(env: &E, nodes: &[String], name: &str, s
     let names = Vec::from_iter(keyspaces.iter().map(|keyspace| printable(&keyspace.name))).join(", ");
     match shared {
         Some(shared) if shared == name => {}
-        // Its user may have inherited the default one.
+        // The user named by `--keyspace` may have inherited the default keyspace.
         Some(shared) if keyspaces.iter().any(|keyspace| keyspace.name == Keyspace::DEFAULT) => eprintln!(
             "matrixkv: warning: unless {shared:?} has got the keyspace default, it names none of those in use: {names}"
         ),

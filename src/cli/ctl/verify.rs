@@ -1,4 +1,4 @@
-//! `ctl verify`: reads every key of a file through each node in turn.
+//! `ctl verify FILE`: reads every key of a file through each node in turn, and compares the values.
 
 use std::{
     sync::{Arc, Mutex},
@@ -18,9 +18,9 @@ use crate::{
     http::kv,
 };
 
-/// The pause before a key without an answer is tried again.
+/// The delay before a failed read is retried.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Differences that are shown.
+/// The maximum number of differences that are printed per node.
 const SHOWN: usize = 20;
 
 pub(super) async fn verify<E: Env>(
@@ -58,6 +58,7 @@ pub(super) async fn verify<E: Env>(
     if all_equal { End::Done } else { End::NotDone }
 }
 
+/// Reads all `pairs` through `node`, and returns a sorted description of each mismatch or failed read.
 async fn through<E: Env>(
     env: &E,
     node: &str,
@@ -86,7 +87,7 @@ async fn through<E: Env>(
         });
     }
     drop(done);
-    // Resolves when every worker has dropped its end.
+    // `recv` returns once every worker has dropped its sender.
     let _ = finished.recv().await;
     bar.finish_and_clear();
     let mut differences = std::mem::take(&mut *differences.lock().expect("no holder panics"));
@@ -104,7 +105,7 @@ async fn read_back<E: Env>(
 ) -> Result<(), String> {
     let deadline = env.now() + give_up;
     let (name, text) = (String::from_utf8_lossy(key), str::from_utf8(key).ok().zip(str::from_utf8(value).ok()));
-    // JSON cannot carry other bytes.
+    // Use `/kv` if the key or value is not UTF-8, since the JSON of `/get` only carries text.
     let path = text.map_or_else(|| kv::path(key), |(key, _)| get_path(key));
     loop {
         let why = match ask_one(env, connection, node, "GET", &path, None, &[]).await {

@@ -1,4 +1,4 @@
-//! The parts of commands that wait: they report their progress, and give up at a refusal that cannot change.
+//! Helpers for commands that wait on the cluster: progress reports, and detection of errors that retrying cannot fix.
 
 use std::{io::ErrorKind, time::Duration};
 
@@ -13,16 +13,16 @@ use crate::{
     types::Instant,
 };
 
-/// A command that ends sooner reports no progress.
+/// The delay before the first progress report, so that a quick command prints none.
 const FIRST_REPORT_AFTER: Duration = Duration::from_secs(2);
 const REPORT_EVERY: Duration = Duration::from_secs(5);
-/// The time for a handshake and the first byte of an answer.
+/// The timeout for the TLS handshake and the first byte of a response.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The reason why a look at the cluster has failed.
+/// The error of a failed request for cluster state.
 pub(super) struct Unseen {
     pub why: String,
-    /// Whether the node does not accept the token, or its user lacks the right.
+    /// Whether the node rejected the token (401), or the user lacks permission (403).
     pub is_denied: bool,
 }
 
@@ -32,7 +32,7 @@ impl Unseen {
     }
 }
 
-/// The JSON of `GET path`.
+/// Sends `GET path`, and decodes the JSON response.
 pub(super) async fn look<E: Env, T: DeserializeOwned>(env: &E, nodes: &[String], path: &str) -> Result<T, Unseen> {
     match ask(env, nodes, "GET", path, &[]).await {
         Ok(Answer { status: 200, body, .. }) => decode(&body).map_err(Unseen::for_now),
@@ -44,14 +44,15 @@ pub(super) async fn look<E: Env, T: DeserializeOwned>(env: &E, nodes: &[String],
     }
 }
 
-/// The reason why the handshake of TLS fails, if each of `nodes` runs and has such a reason. A command that waits for
-/// nodes would take them for nodes that are down.
+/// Returns the TLS error if all `nodes` are running but fail the handshake. Without this check, a command that waits
+/// for nodes would treat them as down and keep waiting.
 pub(super) async fn refused_handshake<E: Env>(env: &E, nodes: &[String]) -> Option<String> {
     let mut refusal = None;
     for address in nodes.iter().map(|node| host_of(node)) {
         let exchange = async {
             let mut stream = env.connect(address).await?;
-            // A client learns only from the first bytes that the node speaks TLS, or refuses its certificate.
+            // Exchange some data: only the first response bytes reveal that the node expects TLS, or rejects the
+            // client's certificate.
             stream.write_all(format!("GET /health HTTP/1.1\r\nhost: {address}\r\n\r\n").as_bytes()).await?;
             stream.flush().await?;
             stream.read(&mut [0; 8]).await
@@ -65,7 +66,7 @@ pub(super) async fn refused_handshake<E: Env>(env: &E, nodes: &[String]) -> Opti
     refusal
 }
 
-/// Says on standard error for what a command still waits.
+/// Periodically prints to standard error what a command is still waiting for.
 pub(super) struct Progress {
     began: Instant,
     due: Instant,

@@ -1,4 +1,4 @@
-//! `ctl watch`: prints the changes of some keys as they happen, a line for each.
+//! `ctl watch`: prints the changes of a key or range as they happen, one per line.
 
 use std::{future::pending, io::stdout, os::fd::AsFd, pin::pin, process, time::Duration};
 
@@ -16,7 +16,7 @@ use crate::{
     text::printable,
 };
 
-/// The time after a signal in which the command must have printed its token.
+/// How long the command has to print its resume token after a signal, before it is terminated.
 const LAST_WORDS_WITHIN: Duration = Duration::from_secs(2);
 
 /// The options of `watch`.
@@ -62,7 +62,8 @@ pub(super) async fn watch<E: Env>(env: &E, client: &Client<E>, options: Watched)
         (None, Ok(keys)) => Either::Right(client.watch(keys, if options.list { Start::List } else { Start::Now })),
         (None, Err(why)) => return usage(why),
     };
-    // The failure of a watch does not tell whether any node was reached, and the exit status must.
+    // Check connectivity first. A watch error does not reveal whether any node was reached, which the exit code must
+    // report.
     if let Err(error) = client.request("GET", "/health", None, b"").await {
         return super::unanswered(&error);
     }
@@ -79,11 +80,11 @@ pub(super) async fn watch<E: Env>(env: &E, client: &Client<E>, options: Watched)
     end
 }
 
-/// Prints until `count` changes have come, a signal asks for the end, or the cluster refuses.
+/// Prints events until `count` changes have arrived, a signal is caught, or the watch fails permanently.
 async fn print_events<E: Env>(env: &E, watch: &mut Watch, mut count: Option<u64>) -> End {
     let (signalled, reader_gone) = (pin!(on_signal(env)), pin!(on_closed_pipe()));
     let mut asked_to_end = select(signalled, reader_gone);
-    // A script may write from this line on.
+    // Announce that the watch is established. A script can start writing once it sees this line.
     if out::is_json() {
         print_json(&Event::Position, watch);
     } else {
@@ -108,7 +109,7 @@ async fn print_events<E: Env>(env: &E, watch: &mut Watch, mut count: Option<u64>
     End::Done
 }
 
-/// Resolves at SIGINT or SIGTERM, which are caught from this call on.
+/// Installs handlers for SIGINT and SIGTERM immediately, and returns a future that resolves when one arrives.
 fn on_signal<E: Env>(env: &E) -> impl Future<Output = ()> {
     let signal = stop_signal();
     let (caught, heard) = oneshot::channel();
@@ -116,16 +117,18 @@ fn on_signal<E: Env>(env: &E) -> impl Future<Output = ()> {
     env.spawn("signals", async move {
         signal.await;
         let _ = caught.send(());
-        // The command may hang in a write to a pipe that is full.
+        // Force an exit after the timeout, since the command may be blocked writing to a full pipe.
         sleeper.sleep(LAST_WORDS_WITHIN).await;
         process::exit(1);
     });
     heard.map(drop)
 }
 
-/// Ends the process quietly when the reader of its pipe is gone. A write would show that too, but may never come.
+/// Exits silently when the reader of standard output closes the pipe. The next write would detect that too, but there
+/// may never be one.
 async fn on_closed_pipe() {
-    // A file cannot be polled. The checked function would make the writes to the pipe non-blocking.
+    // Registering fails for a regular file, which cannot be polled. Use the unchecked constructor, because the checked
+    // one would make the pipe non-blocking.
     if let Ok(output) = stdout().as_fd().try_clone_to_owned().and_then(pipe::Sender::from_owned_fd_unchecked)
         && output.ready(Interest::ERROR).await.is_ok()
     {
@@ -134,12 +137,14 @@ async fn on_closed_pipe() {
     pending().await
 }
 
-/// `read-again` counts, or a script would wait for a change that it has missed.
+/// Returns whether `event` counts toward `--count`. `read-again` does, or a script would wait for a change that it has
+/// missed.
 fn is_change(event: &Event) -> bool {
     !matches!(event, Event::Put { is_listed: true, .. } | Event::Listed | Event::Position | Event::Interrupted(_))
 }
 
-/// Fields with TABs between them. They always have escapes, since no line around them could say so.
+/// Formats an event as TAB-separated fields. The fields are always escaped, since this format has no header that could
+/// announce escapes.
 fn line(event: &Event) -> String {
     let (name, fields) = event.parts();
     fields.iter().fold(name.to_owned(), |line, (_, bytes)| format!("{line}\t{}", out::escape(bytes)))
@@ -155,7 +160,7 @@ fn print_json(event: &Event, watch: &Watch) {
         }
     }
     if let Event::Put { version, lifetime, is_listed, .. } = event {
-        // Readers of JSON would round a long number.
+        // Print the version as a string, since many JSON parsers round large integers.
         object.insert("version".into(), version.to_string().into());
         object.extend(lifetime.map(|left| ("ttl-ms".into(), json!(left.as_millis() as u64))));
         object.extend(is_listed.then(|| ("listed".into(), true.into())));

@@ -1,5 +1,4 @@
-//! `matrixkv demo --chaos`: nodes are killed and started again, while a client counts the acknowledged writes that are
-//! lost.
+//! `matrixkv demo --chaos`: kills and restarts nodes, while a client checks for lost acknowledged writes.
 
 use std::{
     fmt,
@@ -19,25 +18,26 @@ use crate::{
     types::Rng,
 };
 
-/// Different keys. They are few, so that the shards stay few.
+/// The number of distinct keys. It is small, to keep the number of shards low.
 const KEYS: usize = 50;
-/// The pause between two requests of the client.
+/// The client's pause after each write and read.
 const THINK: Duration = Duration::from_millis(5);
-/// The time from one recovery to the next kill.
+/// The delay between a node's recovery and the next kill.
 const CALM: Duration = Duration::from_secs(3);
-/// For so many seconds a node is away: the shortest and the longest time.
+/// The minimum and maximum time, in seconds, for which a killed node stays down.
 const AWAY: (u64, u64) = (2, 8);
 
-/// The values that a key can have.
+/// The values that a read of one key may legally return.
 #[derive(Clone, Debug, Default)]
 struct Known {
     acknowledged: Option<u64>,
-    /// Values of writes with an unknown outcome. They may come at any time.
+    /// The values of writes with an unknown outcome, each of which may still take effect at any time.
     unknown: Vec<u64>,
 }
 
 impl Known {
-    /// Whether the key can have this value. A write happens once: afterwards the key cannot go back.
+    /// Returns whether a read may return `found`. Observing a write with an unknown outcome confirms it, so the key may
+    /// not revert afterwards.
     fn allows(&mut self, found: Option<u64>) -> bool {
         let unknown = self.unknown.iter().position(|value| Some(*value) == found);
         if let Some(unknown) = unknown {
@@ -47,11 +47,11 @@ impl Known {
     }
 }
 
-/// The client's counters.
+/// The counters of the chaos client.
 #[derive(Default)]
 pub(super) struct Tally {
     written: u64,
-    /// The longest time that an acknowledged write took.
+    /// The highest latency of an acknowledged write.
     slowest: Duration,
     read: u64,
     lost: u64,
@@ -77,7 +77,7 @@ fn lock(tally: &Mutex<Tally>) -> MutexGuard<'_, Tally> {
     tally.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Runs until a node does not come back.
+/// Runs the fault injection and the client. Returns only if a node cannot be killed or fails to come back.
 pub(super) async fn run(nodes: &mut [Node], folder: &Path, tally: &Mutex<Tally>) -> Result<(), String> {
     let env = RealEnv::new();
     println!("\nnodes are killed from now on, one at a time:\n");
@@ -87,7 +87,7 @@ pub(super) async fn run(nodes: &mut [Node], folder: &Path, tally: &Mutex<Tally>)
     }
 }
 
-/// Kills a node, starts it again, waits until every shard has all its replicas, and goes on with another one.
+/// Repeatedly kills a random node, restarts it, and waits until all shards are fully replicated.
 async fn harm(mut rng: Rng, nodes: &mut [Node], folder: &Path, tally: &Mutex<Tally>) -> Result<(), String> {
     let began = Instant::now();
     let print_line = |what: String| println!("{:>5} s  {what:<30} {}", began.elapsed().as_secs(), lock(tally));
@@ -103,10 +103,10 @@ async fn harm(mut rng: Rng, nodes: &mut [Node], folder: &Path, tally: &Mutex<Tal
     }
 }
 
-/// Writes a key through one node, and reads another key through another node.
+/// Repeatedly writes a random key and checks another, each through a random node.
 async fn write_and_read(env: &RealEnv, tally: &Mutex<Tally>) {
     let (mut rng, mut keys) = (env.rng(), vec![Known::default(); KEYS]);
-    // A folder may have the keys of an earlier demo.
+    // Use a random key prefix, since the data directories may hold keys from an earlier demo.
     let run = rng.below(1 << 20);
     let name = |key: usize| format!("chaos-{run}-{key}");
     let mut connections: Vec<Option<Connection>> = (0..NODES).map(|_| None).collect();
@@ -123,7 +123,7 @@ async fn write_and_read(env: &RealEnv, tally: &Mutex<Tally>) {
                 tally.slowest = tally.slowest.max(began.elapsed());
             }
             Ok(Answer { status: 504, .. }) | Err(RequestError::Lost(_)) => keys[key].unknown.push(value),
-            // It did not happen.
+            // The write certainly had no effect.
             Ok(_) | Err(RequestError::NotSent(_)) => {}
         }
         let (key, node) = (rng.below(KEYS as u64) as usize, rng.below(u64::from(NODES)) as usize);

@@ -1,4 +1,4 @@
-//! Checks before the demo says that a node may be killed.
+//! The readiness checks that must pass before the demo invites the user to kill a node.
 
 use serde::de::{DeserializeOwned, IgnoredAny};
 
@@ -8,13 +8,13 @@ use crate::{
     env::real::RealEnv,
 };
 
-/// Whether the node at `address` serves, or why not.
+/// Succeeds if the node at `address` is ready, and otherwise returns the reason.
 pub(super) async fn serves(env: &RealEnv, address: &str) -> Result<(), String> {
     ask::<IgnoredAny>(env, address, "/ready").await.map(drop)
 }
 
-/// Whether each shard has `replicas` voters and Prophet has `members`, as the node at `address` knows it. `/ready` does
-/// not show that: the first node is ready when it has the only replica.
+/// Succeeds if the node at `address` sees `replicas` voters in every shard and `members` voters in Prophet. `/ready` is
+/// not enough, because the first node is ready while it holds the only replica.
 pub(super) async fn survives_a_loss(
     env: &RealEnv,
     address: &str,

@@ -1,4 +1,5 @@
-//! `matrixkv demo`: a real cluster of four nodes on loopback. Each is a process of its own, so that it can be killed.
+//! `matrixkv demo`: runs a real four-node cluster on loopback. Each node is a separate process, so that it can be
+//! killed.
 
 use std::{
     fs,
@@ -18,22 +19,22 @@ mod chaos;
 mod converged;
 mod redis_port;
 
-/// Nodes; the last one is a store only.
+/// The number of nodes. All but the last are also members of Prophet.
 const NODES: u16 = 4;
-/// Replicas of each shard by default.
+/// The default number of replicas per shard.
 const REPLICAS: usize = 3;
 const HTTP_PORT: u16 = 8080;
-/// Node `i` has its internal ports from this one plus ten times `i`.
+/// The base of the internal ports. Those of node `i` are offsets from this port plus `10 * i`.
 const INNER_PORT: u16 = 18_080;
-/// Added to the first internal port of a node: its port for clients of Redis.
+/// The offset of a node's Redis port from the base of its internal ports.
 const REDIS_PORT: u16 = 6;
-/// The first node serves etcd's API at this port if it is free, so that `etcdctl` needs no flag.
+/// etcd's default port. The first node serves the etcd API here if the port is free, so that `etcdctl` needs no flag.
 const USUAL_ETCD_PORT: u16 = 2379;
-/// Added to the first internal port of a node: its port for clients of etcd otherwise.
+/// The offset of a node's etcd port from the base of its internal ports, unless it uses the default port.
 const ETCD_PORT: u16 = 7;
-/// The time for all nodes to serve.
+/// How long to wait for all nodes to become ready.
 const START_MAX: Duration = Duration::from_secs(60);
-/// The time for all nodes to stop before they are killed.
+/// How long to wait for a node to shut down before it is killed.
 const STOP_MAX: Duration = Duration::from_secs(8);
 const POLL: Duration = Duration::from_millis(100);
 
@@ -78,7 +79,7 @@ async fn run(args: DemoArgs) -> Result<(), String> {
     outcome
 }
 
-/// Reports a port that is in use before it starts anything.
+/// Fails if any required port is in use, before any node is started.
 fn check_ports() -> Result<(), String> {
     let http = (0..NODES).map(|number| HTTP_PORT + number);
     let inner = (0..NODES).flat_map(|number| (1..=REDIS_PORT).map(move |port| INNER_PORT + 10 * number + port));
@@ -89,12 +90,12 @@ fn check_ports() -> Result<(), String> {
     Ok(())
 }
 
-/// The port of a node for clients of Redis.
+/// Returns the Redis port of the node `number`.
 fn redis_port_of(number: u16) -> u16 {
     INNER_PORT + 10 * number + REDIS_PORT
 }
 
-/// A free port at which a node can serve etcd's API. The demo runs without one too.
+/// Finds a free port for a node's etcd API. If there is none, the node runs without that API.
 fn find_etcd_port(number: u16) -> Option<u16> {
     let own = INNER_PORT + 10 * number + ETCD_PORT;
     let ports = if number == 0 { &[USUAL_ETCD_PORT, own][..] } else { &[own] };
@@ -106,7 +107,7 @@ struct Node {
     etcd_port: Option<u16>,
     child: Child,
     program: PathBuf,
-    /// The command that starts the node again.
+    /// The shell command with which the user can restart the node.
     command: String,
     is_gone: bool,
 }
@@ -133,7 +134,8 @@ impl Node {
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(log)
-            // Ctrl-C goes to the demo alone, which then stops its nodes in order.
+            // Use a separate process group, so that Ctrl-C reaches only the demo, which then shuts its nodes down
+            // gracefully.
             .process_group(0)
             .kill_on_drop(true)
             .spawn()
@@ -150,7 +152,7 @@ impl Node {
         format!("127.0.0.1:{}", HTTP_PORT + self.number)
     }
 
-    /// Whether the node has just ended.
+    /// Returns the exit status if the node's process has exited. An exit is reported only once.
     fn has_ended(&mut self) -> Option<String> {
         if self.is_gone {
             return None;
@@ -161,7 +163,8 @@ impl Node {
     }
 }
 
-/// Waits until all nodes serve and one may be lost, prints what to try, then watches the nodes.
+/// Waits until the cluster can survive the loss of a node, prints commands to try, and then monitors the nodes until a
+/// signal arrives.
 async fn attend(nodes: &mut [Node], folder: &Path, is_chaos: bool) -> Result<(), String> {
     println!("starting {NODES} nodes; data, configurations and logs are in {}", folder.display());
     tokio::select! {
@@ -182,7 +185,7 @@ async fn attend(nodes: &mut [Node], folder: &Path, is_chaos: bool) -> Result<(),
     Ok(())
 }
 
-/// Kills nodes until a signal comes. An error if a write was lost.
+/// Kills and restarts nodes until a signal arrives. Fails if an acknowledged write was lost.
 async fn disturb(nodes: &mut [Node], folder: &Path) -> Result<(), String> {
     let tally = Mutex::default();
     tokio::select! {
@@ -262,7 +265,7 @@ fn explain(nodes: &[Node], has_usual_redis_port: bool) {
     );
 }
 
-/// Reports when a node ends.
+/// Prints a message whenever a node exits. Never returns.
 async fn watch(nodes: &mut [Node]) {
     loop {
         for node in nodes.iter_mut() {
@@ -274,12 +277,12 @@ async fn watch(nodes: &mut [Node]) {
     }
 }
 
-/// Asks all nodes to stop, by their process ids, and kills those that do not.
+/// Sends SIGTERM to all nodes, and kills those that do not exit in time.
 async fn stop(nodes: &mut [Node]) {
     for node in nodes.iter().filter(|node| !node.is_gone) {
         let pid = i32::try_from(node.pid()).ok().and_then(rustix::process::Pid::from_raw);
         if let Some(pid) = pid {
-            // It may have ended meanwhile.
+            // Ignore errors, since the process may have exited already.
             let _ = rustix::process::kill_process(pid, rustix::process::Signal::TERM);
         }
     }

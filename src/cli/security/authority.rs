@@ -11,53 +11,55 @@ use time::{Duration, OffsetDateTime};
 
 use crate::env::real::{Authorities, names_host};
 
-/// The name of every authority. Their keys tell them apart.
+/// The common name of every MatrixKV CA. Only their keys distinguish them.
 pub const AUTHORITY_NAME: &str = "MatrixKV CA";
 
-/// A certificate that a process issues for itself is valid for this time before and after the present, so that a wrong
-/// clock cuts no node off. The certificate of an authority begins as early.
+/// A certificate that a process issues for itself is valid for this long before and after the current time, so that a
+/// wrong clock does not isolate a node. A CA certificate is backdated by the same amount.
 pub const CLOCK_TOLERANCE: Duration = Duration::days(180);
 const AUTHORITY_LIFETIME: Duration = Duration::days(3650);
 
-/// The holder of a certificate.
+/// The identity for which a certificate is issued.
 #[derive(Debug)]
 pub struct Subject {
-    /// The common name. At etcd's port it names a user.
+    /// The common name. The etcd API treats it as a user name.
     pub name: String,
-    /// The names and addresses of a node. A client has none.
+    /// The host names and IP addresses of a node. Empty for a client.
     pub hosts: Vec<String>,
 }
 
 impl Subject {
-    /// A node that has a secret. Its name has a space, so that it is the name of no user.
+    /// Returns the subject for a node that uses a cluster secret. The common name contains a space, so that it cannot
+    /// match a user.
     pub fn node(mut hosts: BTreeSet<String>) -> Subject {
         hosts.extend(["localhost", "127.0.0.1", "::1"].map(String::from));
-        // Nobody can dial the others with TLS, such as the id of a container that has only digits.
+        // Drop names that are not valid for TLS, such as a container ID that consists only of digits. No client could
+        // dial them.
         hosts.retain(|host| ServerName::try_from(host.as_str()).is_ok());
         Subject { name: "MatrixKV node".into(), hosts: hosts.into_iter().collect() }
     }
 
-    /// A `ctl` that has a secret.
+    /// Returns the subject for a `ctl` that uses a cluster secret.
     pub fn ctl() -> Subject {
         Subject { name: "MatrixKV ctl".into(), hosts: Vec::new() }
     }
 }
 
-/// A new certificate, and its private key.
+/// A newly issued certificate and its private key.
 pub struct Issued {
     pub certificate: Certificate,
     pub key: KeyPair,
 }
 
-/// Creates the certificate and the key of a new authority.
+/// Creates the certificate and key of a new CA.
 pub fn create() -> Result<Issued, String> {
     let key = KeyPair::generate().map_err(not_issued)?;
     let certificate = authority_params()?.self_signed(&key).map_err(not_issued)?;
     Ok(Issued { certificate, key })
 }
 
-/// Signs a certificate for `subject` with `authority_key`, and checks it against the certificates in the file `ca` as
-/// its peers will.
+/// Signs a certificate for `subject` with `authority_key`, and verifies it against the CA file `ca` in the same way as
+/// peers will.
 pub fn issue(
     ca: &Path,
     authority_key: &KeyPair,
@@ -71,7 +73,8 @@ pub fn issue(
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
     }
     params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
-    // openssl refuses a certificate that names its authority's key by another identifier than the authority does.
+    // Include the authority key identifier only if it matches the CA's own. OpenSSL rejects a certificate if the two
+    // differ.
     let identifier = authority_params()?.key_identifier(authority_key);
     let has_identifier = |ca: &CertificateDer| ca.windows(identifier.len()).any(|bytes| bytes == identifier);
     params.use_authority_key_identifier_extension = authorities.certificates().iter().any(has_identifier);
@@ -82,7 +85,7 @@ pub fn issue(
     Ok(Issued { certificate, key })
 }
 
-/// Checks a new certificate against the `authorities` of the file `ca`. The certificate of a node has `hosts`.
+/// Verifies a new certificate against the `authorities` from the file `ca`. `hosts` is empty for a client certificate.
 pub fn verify(
     ca: &Path,
     authorities: &Authorities,
@@ -122,7 +125,7 @@ fn authority_params() -> Result<CertificateParams, String> {
 fn params(name: &str, hosts: Vec<String>, validity: Range<OffsetDateTime>) -> Result<CertificateParams, String> {
     let mut params = CertificateParams::new(hosts).map_err(not_issued)?;
     params.distinguished_name.push(DnType::CommonName, name);
-    // A clock may boot with 1970, and webpki refuses earlier dates.
+    // Clamp to the Unix epoch: a machine may boot with its clock at 1970, and webpki rejects earlier dates.
     params.not_before = validity.start.max(OffsetDateTime::UNIX_EPOCH);
     params.not_after = validity.end;
     Ok(params)

@@ -1,4 +1,5 @@
-//! Asks the kernel for the addresses of this machine, and for the kinds of their interfaces. This needs no capability.
+//! Queries the kernel over netlink for this machine's addresses and the types of their interfaces. This needs no
+//! capability.
 
 use std::{io, os::fd::OwnedFd};
 
@@ -12,10 +13,10 @@ use netlink_packet_route::{
 
 use crate::env::real::os::route_socket;
 
-/// The kernel puts at most 32 kB of a dump into one datagram.
+/// The size of the receive buffer. The kernel puts at most 32 kB of a dump into one datagram.
 const DATAGRAM_BYTES: usize = 64 << 10;
 
-/// An address of this machine.
+/// An IP address of one of this machine's network interfaces.
 #[derive(Debug)]
 pub(super) struct InterfaceAddress {
     /// The address, with the prefix length of its subnet.
@@ -50,7 +51,8 @@ fn is_veth(link: &LinkMessage) -> bool {
     })
 }
 
-/// On a point-to-point link `Address` is the other end, and `Local` is this one. Elsewhere IPv6 has only `Address`.
+/// Returns the local address and prefix length from `message`. On a point-to-point link, `Address` is the remote end
+/// and `Local` is ours. On other links, IPv6 reports only `Address`.
 fn network(message: &AddressMessage) -> Option<IpNet> {
     let mut own = None;
     for attribute in &message.attributes {

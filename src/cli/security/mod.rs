@@ -1,5 +1,6 @@
-//! Decides who may connect to a node: holders of a certificate or a token if it has TLS, and otherwise callers from
-//! trusted addresses. `docs/security.md` has the table, and `tests/cluster/admitted.rs` tests each of its cells.
+//! Decides who may connect to a node: clients with a certificate or token if the node has TLS, and otherwise clients
+//! from trusted addresses. `docs/security.md` has the full table, and `tests/cluster/admitted.rs` tests each of its
+//! cells.
 
 pub mod authority;
 mod interfaces;
@@ -22,17 +23,17 @@ const REMEDIES: &str = "Start all nodes with --secret FILE, or set security.trus
                         writes a secret. A trusted network, as in MATRIXKV_SECURITY_TRUSTED_NETWORKS=10.0.0.0/24, lets \
                         each of its hosts read and write all data";
 
-/// What protects the ports of a node.
+/// The TLS configuration and address filter that protect a node's ports.
 #[derive(Default)]
 pub struct Protection {
     pub tls: Option<Tls>,
     pub filter: Option<Arc<dyn CallerFilter>>,
-    /// A line for the log, if other machines can connect without a credential.
+    /// A warning to log if other machines can connect without credentials.
     pub warning: Option<String>,
 }
 
-/// Reads the secret or the certificates of a node, and completes `config` from the secret. Fails if strangers could reach
-/// the data. `config.http_address` must be set.
+/// Loads the node's secret or certificates, and completes `config` from the secret. Fails if untrusted clients could
+/// reach the data. `config.http_address` must be set.
 pub async fn protect(config: &mut Config) -> Result<Protection, String> {
     let tls = read_tls(config)?;
     let security = &config.security;
@@ -56,7 +57,7 @@ pub async fn protect(config: &mut Config) -> Result<Protection, String> {
         return Ok(Protection { tls, ..Protection::default() });
     }
 
-    // A pod's network is shared by all pods of the cluster, whoever runs them.
+    // Do not trust the container's network in Kubernetes, where it is shared by all pods regardless of their owner.
     let is_in_container = super::is_in_image() && std::env::var_os("KUBERNETES_SERVICE_HOST").is_none();
     if is_exposed && !is_in_container && security.trusted_networks.is_empty() {
         return Err(format!(
@@ -72,29 +73,29 @@ pub async fn protect(config: &mut Config) -> Result<Protection, String> {
     Ok(Protection { tls: None, filter: Some(Arc::new(callers)), warning })
 }
 
-/// The keys of the ports that other machines can reach, and at which a caller needs no node certificate.
+/// Returns the configuration keys of the ports that other machines can reach without a node certificate.
 async fn exposed_ports(config: &Config) -> Vec<&'static str> {
     let is_for_clients =
         |key: &str| ["--addr", "redis.addr", "etcd.addr", "prophet.embed-etcd.client-urls"].contains(&key);
     let mut ports = config.bound_addresses();
     ports.extend(config.http_address.as_deref().map(|address| ("--addr", address)));
-    // The port for monitoring shows no key.
+    // The monitoring port is exempt, since it exposes no keys.
     ports.retain(|(key, _)| *key != "monitor.addr" && (!config.security.has_tls() || is_for_clients(key)));
     let resolved = join_all(ports.iter().map(|(_, address)| resolve(address))).await;
-    // A name that does not resolve now may resolve to any address when the node binds it.
+    // Treat a name that does not resolve as exposed: it may resolve to any address by the time the node binds it.
     let is_local =
         |addresses: &[IpAddr]| !addresses.is_empty() && addresses.iter().all(|ip| ip.to_canonical().is_loopback());
     ports.iter().zip(resolved).filter(|(_, addresses)| !is_local(addresses)).map(|((key, _), _)| *key).collect()
 }
 
-/// Fails if this node would refuse itself or a peer. It would otherwise pass its health check, and a rolling upgrade would
-/// go on until the cluster has fallen apart.
+/// Fails if this node would reject connections from itself or a peer. Such a node would still pass its health check, so
+/// a rolling upgrade would continue until the cluster falls apart.
 async fn check_peers(config: &Config, callers: &TrustedCallers) -> Result<(), String> {
     let mut peers = vec![config.addr_advertise_raft.clone()];
     peers.extend(config.join_addresses());
     peers.extend(config.external_addresses());
     let resolved = join_all(peers.iter().map(|peer| resolve(peer))).await;
-    // A peer that has not started yet may have no address.
+    // Skip peers without an address, which may not have started yet.
     for (peer, addresses) in peers.iter().zip(resolved) {
         if let Some(address) = addresses.first()
             && !addresses.iter().any(|ip| callers.admits(ip.to_canonical(), true))
@@ -107,7 +108,8 @@ async fn check_peers(config: &Config, callers: &TrustedCallers) -> Result<(), St
     Ok(())
 }
 
-/// The TLS of a node that has a secret or certificates. The token of a secret becomes a part of `config`.
+/// Loads the TLS configuration of a node that has a secret or certificates. If the secret has an admin token, its hash
+/// is stored in `config`.
 pub fn read_tls(config: &mut Config) -> Result<Option<Tls>, String> {
     if let Some(path) = config.security.secret_path.clone() {
         if let Some(token) = Secret::read(&path)?.token {

@@ -1,5 +1,5 @@
-//! The secret of a cluster: one PEM file with the token of the first administrator, and the certificate and key of a CA.
-//! The token is optional, and further certificates are trusted too.
+//! The cluster secret: one PEM file with the first administrator's token, and the certificate and key of a CA. The
+//! token is optional, and any additional certificates in the file are trusted too.
 
 use std::{
     fmt::Write as _,
@@ -18,19 +18,20 @@ use time::OffsetDateTime;
 use super::authority::{self, CLOCK_TOLERANCE, Issued, Subject};
 use crate::env::real::{Authorities, IssueCertificate, read_pem};
 
-/// The label of the token's section. The text of the section is the token itself, so that a person can copy it.
+/// The PEM label of the token's section. The section's text is the token itself, so that a person can copy it.
 const TOKEN_LABEL: &str = "MATRIXKV ADMIN TOKEN";
-/// The random bytes of a token. Their hexadecimal digits fill one line, and are valid base64.
+/// The number of random bytes in a token. In hexadecimal they fill one PEM line, and are also valid base64.
 const TOKEN_BYTES: usize = 32;
 
-/// The confidential parts of a secret.
+/// The confidential parts of a cluster secret.
 pub struct Secret {
     pub authority_key: KeyPair,
     pub token: Option<String>,
 }
 
 impl Secret {
-    /// Reads a secret. Any mode is accepted, since a container's user can often read only a file that all can read.
+    /// Reads a secret file. Permissions are not checked, since a container's user can often only read world-readable
+    /// files.
     pub fn read(path: &Path) -> Result<Secret, String> {
         let text = read_pem(path)?;
         let invalid = |why: &str| format!("{}: {why}; `matrixkv secret FILE` writes a secret", path.display());
@@ -51,7 +52,7 @@ impl Secret {
         if token.as_ref().is_some_and(|token| token.len() < 2 * TOKEN_BYTES) {
             return Err(invalid("its token is too short"));
         }
-        // This also notices a section that is cut off, which the parser above skips.
+        // Validate the certificates. This also detects a truncated section, which the parser above skips.
         Authorities::read(path)?;
         Ok(Secret { authority_key, token })
     }
@@ -66,7 +67,8 @@ pub fn create(path: &Path) -> Result<(), String> {
     for byte in random {
         write!(token, "{byte:02x}").expect("a string takes all text");
     }
-    // The token comes first: a copy that lacks its end then has no key, and cannot pass for a secret without a token.
+    // Put the token first. A truncated copy then lacks the key, and cannot be mistaken for a valid secret without a
+    // token.
     let text = format!(
         "-----BEGIN {TOKEN_LABEL}-----\n{token}\n-----END {TOKEN_LABEL}-----\n{}{}",
         certificate.pem(),

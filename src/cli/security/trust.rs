@@ -1,4 +1,4 @@
-//! The addresses that a node without TLS admits.
+//! The address filter of a node without TLS.
 
 use std::{
     collections::BTreeMap,
@@ -13,23 +13,24 @@ use ipnet::IpNet;
 use super::interfaces::{self, InterfaceAddress};
 use crate::env::real::CallerFilter;
 
-/// The address from which Docker Desktop passes on a connection to a published port.
+/// The source address that Docker Desktop uses when it forwards a connection to a published port.
 const DOCKER_DESKTOP: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 168, 65, 1));
-/// `docker network connect` adds interfaces while a node runs, so the list is read again when it is older than this.
+/// How long the list of interfaces is cached. `docker network connect` can add interfaces while a node is running.
 const INTERFACES_MAX_AGE: Duration = Duration::from_millis(100);
-/// The time for which `ctl status` names a refused caller.
+/// How long `ctl status` reports a rejected address.
 const REFUSAL_MAX_AGE: Duration = Duration::from_mins(10);
-/// The number of refused callers that it names.
+/// The maximum number of rejected addresses that are remembered for `ctl status`.
 const REFUSALS_MAX: usize = 32;
 
-/// This machine, the networks of `security.trusted-networks`, and in our image the container's own networks.
+/// The addresses that may connect without TLS: this machine, `security.trusted-networks`, and, in our image, the
+/// container's own networks.
 #[derive(Debug)]
 pub(super) struct TrustedCallers {
     networks: Vec<IpNet>,
     is_in_container: bool,
-    /// The addresses of this machine, and when they were read.
+    /// The cached addresses of this machine, with the time at which they were read.
     interfaces: Mutex<Option<(Instant, Arc<[InterfaceAddress]>)>>,
-    /// The last refusal of each private address.
+    /// The time of the last rejected connection from each private address.
     refusals: Mutex<BTreeMap<IpAddr, Instant>>,
 }
 
@@ -38,7 +39,7 @@ impl TrustedCallers {
         TrustedCallers { networks, is_in_container, interfaces: Mutex::default(), refusals: Mutex::default() }
     }
 
-    /// Whether `caller` may connect to a port between nodes, or else to one for clients.
+    /// Returns whether `caller` may connect. `is_peer_port` distinguishes ports between nodes from client ports.
     pub fn admits(&self, caller: IpAddr, is_peer_port: bool) -> bool {
         if caller.is_loopback() || self.networks.iter().any(|network| network.contains(&caller)) {
             return true;
@@ -52,8 +53,9 @@ impl TrustedCallers {
         self.container_network_of(caller).is_some()
     }
 
-    /// Bridge and overlay networks give a container a `veth` interface. The host's network, macvlan and rootless Podman
-    /// give it another kind, whose subnet is the LAN.
+    /// Returns the private subnets of this container's `veth` interfaces, which bridge and overlay networks use. Host
+    /// networking, macvlan and rootless Podman use other interface types, whose subnet is the LAN and must not be
+    /// trusted.
     fn container_networks(&self) -> Vec<IpNet> {
         if !self.is_in_container {
             return Vec::new();
@@ -67,7 +69,8 @@ impl TrustedCallers {
         self.container_networks().into_iter().find(|network| network.contains(&caller) && is_private(caller))
     }
 
-    /// If the kernel does not answer, the list is empty, and fewer callers are admitted.
+    /// Returns this machine's addresses, from the cache if it is fresh. If the kernel query fails, the list is empty,
+    /// so fewer callers are admitted.
     fn interfaces(&self) -> Arc<[InterfaceAddress]> {
         let mut cached = self.interfaces.lock().expect("no holder panics");
         cached.take_if(|(read_at, _)| read_at.elapsed() > INTERFACES_MAX_AGE);
@@ -82,7 +85,8 @@ impl TrustedCallers {
         addresses.clone()
     }
 
-    /// Public addresses are left out, since scanners would crowd out the cluster's own clients.
+    /// Records a rejected caller for `ctl status`. Public addresses are skipped, since port scanners would crowd out
+    /// the cluster's own clients.
     fn record_refusal(&self, caller: IpAddr) {
         let mut refusals = self.refusals.lock().expect("no holder panics");
         refusals.retain(|known, at| *known != caller && at.elapsed() < REFUSAL_MAX_AGE);
@@ -105,7 +109,8 @@ impl CallerFilter for TrustedCallers {
     }
 
     fn is_container(&self, caller: IpAddr) -> bool {
-        // Docker gives its host the first address. The routing table names it for only one of several networks.
+        // Exclude the network's first address, which Docker assigns to its host. The routing table would show that
+        // gateway for only one of several networks.
         let first_host = |network: IpNet| network.hosts().find(|host| *host != network.network());
         self.container_network_of(caller).is_some_and(|network| first_host(network) != Some(caller))
     }
@@ -130,8 +135,9 @@ impl fmt::Display for TrustedCallers {
     }
 }
 
-/// RFC 1918 and RFC 4193. Link-local addresses do not count: every interface has the subnet fe80::/64, also the `veth`
-/// interfaces of Docker's host, so a container in the host's network would admit the LAN.
+/// Returns whether `address` is private under RFC 1918 or RFC 4193. Link-local addresses do not count. Every interface
+/// has the subnet fe80::/64, including the `veth` interfaces of the Docker host, so a container with host networking
+/// would admit the LAN.
 fn is_private(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(address) => address.is_private(),

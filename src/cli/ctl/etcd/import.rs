@@ -1,4 +1,4 @@
-//! `ctl etcd import`: copies the keys and leases of an etcd, without its history.
+//! `ctl etcd import`: copies the keys and leases of an etcd cluster, without its history.
 
 use std::collections::BTreeSet;
 
@@ -19,17 +19,21 @@ use crate::{
     types::brief,
 };
 
-/// Keys in the first page and in any page. etcd limits no bytes, so the limit follows the size of the page before.
+/// The number of keys in the first page. etcd cannot limit a page by bytes, so each later limit is derived from the
+/// size of the previous page.
 const FIRST_PAGE_KEYS: usize = 16;
 const PAGE_KEYS_MAX: usize = 2000;
+/// The target size of a page.
 const PAGE_BYTES: usize = 8 << 20;
-/// Leases whose TTLs are asked at once.
+/// The number of lease TTLs that are requested concurrently.
 const LEASES_AT_ONCE: usize = 32;
 
-/// Seconds of a lease that has expired at the source during the import. It ends here too, and its keys with it.
+/// The TTL, in seconds, for a lease that expired at the source during the import. The copy then expires too, together
+/// with its keys.
 const EXPIRED_TTL: i64 = 2;
 
-/// The state of the source that is copied. A grant does not raise the revision.
+/// The revision and leases of the source at the start of the import. Leases are tracked separately, because granting
+/// one does not raise the revision.
 struct State {
     revision: i64,
     leases: BTreeSet<i64>,
@@ -37,14 +41,15 @@ struct State {
 
 impl State {
     async fn of(source: &Source) -> Result<State, Failure> {
-        // The leases come first, so that none is missing whose keys are there at the revision.
+        // Read the leases first, so that the list includes every lease that still has keys at the revision.
         let leases = source.leases().await?;
         Ok(State { revision: source.revision().await?, leases })
     }
 
-    /// Fails if anything has happened at the source since, other than the end of leases. Gives those that have ended.
+    /// Returns the leases that have expired or been revoked at the source since this state was read. Fails if the
+    /// source has changed in any other way.
     async fn ended_leases(&self, source: &Source) -> Result<Vec<i64>, Failure> {
-        // The revision comes first, so that each lease which has ended by then is missing in the list.
+        // Read the revision first, so that every lease that was removed by then is absent from the list.
         let (revision, leases) = (source.revision().await?, source.leases().await?);
         let is_expiry = |event: &Event| {
             let lease = event.prev_kv.as_ref().map_or(0, |kv| kv.lease);
@@ -64,7 +69,7 @@ fn changed() -> Failure {
 pub(super) async fn import<E: Env>(keyspaces: &Keyspaces<'_, E>, name: &str, from: Endpoint) -> Result<(), Failure> {
     let source = Source::open(from).await?;
     let state = State::of(&source).await?;
-    // A user who may not read all keys fails here, before the keyspace is closed.
+    // Read one key first, so that a user without access to all keys fails before the target keyspace is closed.
     source.page(EDGE, 1, state.revision).await?;
     let mut closed = keyspaces.close(name).await?;
     let (title, revision) = (Keyspace::title_of(name), state.revision);
@@ -95,7 +100,7 @@ async fn copy_leases<E: Env>(source: &Source, state: &State, closed: &mut Closed
     closed.write(&changes).await
 }
 
-/// Returns their number.
+/// Copies all keys and their lease attachments, page by page. Returns the number of keys.
 async fn copy_keys<E: Env>(
     source: &Source,
     state: &State,
@@ -114,7 +119,7 @@ async fn copy_keys<E: Env>(
                 longest = kv.key.len();
             }
             let pair_bytes = kv.key.len() + kv.value.len();
-            // The layer takes no longer write, so a client could never update such a key.
+            // The etcd layer rejects larger writes, so a client could never update such a key.
             if pair_bytes > REQUEST_BYTES {
                 let why =
                     format!("{} has {pair_bytes} bytes with its value; {REQUEST_BYTES} are valid", brief(&kv.key));

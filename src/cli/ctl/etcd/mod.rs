@@ -1,4 +1,4 @@
-//! `ctl etcd`: the keyspaces of etcd's API.
+//! `ctl etcd`: lists, imports, assigns and deletes the keyspaces of the etcd API.
 
 mod import;
 mod source;
@@ -22,7 +22,7 @@ use crate::{
     text::printable,
 };
 
-/// The time after which a request to the cluster is given up.
+/// How long a request to the cluster is retried.
 const GIVE_UP: Duration = Duration::from_secs(60);
 
 /// The commands about keyspaces.
@@ -96,7 +96,7 @@ pub(super) async fn run<E: Env>(env: &E, nodes: &[String], command: EtcdCommand)
     })
 }
 
-/// Says so if the cluster has no such user.
+/// Looks up the user `name`, and prints an error if it does not exist.
 async fn find_user<E: Env>(tool: &Tool<E>, name: &str) -> Result<Option<User>, Failure> {
     let Users { users, .. } = tool.get("/users").await.map_err(Failure::NotNow)?;
     let found = users.into_iter().find(|user| user.name == name);
@@ -106,7 +106,7 @@ async fn find_user<E: Env>(tool: &Tool<E>, name: &str) -> Result<Option<User>, F
     Ok(found)
 }
 
-/// The keyspace that the clients of `user` get.
+/// Returns the name of the keyspace that the clients of `user` access. The default keyspace has an empty name.
 async fn keyspace_of<E: Env>(keyspaces: &Keyspaces<'_, E>, user: String) -> Result<String, Failure> {
     let inherits = keyspaces.default_owner().await?.as_ref() == Some(&user) && keyspaces.read(&user).await?.is_unused();
     Ok(if inherits || user == Keyspace::title_of("") { String::new() } else { user })
@@ -121,12 +121,12 @@ fn state(keyspace: &Keyspace) -> &'static str {
     }
 }
 
-/// The columns that `GET /keyspaces` fills.
+/// The columns of `etcd list` whose values come from `GET /keyspaces`.
 const FIGURES: [&str; 6] = ["key-bytes", "history-bytes", "leases", "watchers", "lag", "sequencer"];
 
 async fn list<E: Env>(tool: &Tool<E>, keyspaces: &Keyspaces<'_, E>) -> Result<End, Failure> {
     let (all, default_owner) = (keyspaces.list().await?, keyspaces.default_owner().await?);
-    // The list is of use without figures too.
+    // Ignore errors, since the list is useful without the statistics.
     let measured = tool.get::<api::keyspaces::Keyspaces>("/keyspaces").await.unwrap_or_default().keyspaces;
     let columns = [&["keyspace", "user", "revision", "compacted", "state"][..], &FIGURES].concat();
     let (mut table, mut objects) = (show::table(&columns), Vec::new());

@@ -1,4 +1,4 @@
-//! The etcd from which `ctl etcd import` reads.
+//! The client for the etcd cluster from which `ctl etcd import` reads.
 
 use std::{collections::BTreeSet, path::PathBuf, sync::Arc, time::Duration};
 
@@ -24,11 +24,11 @@ use crate::{
     text::expand_home,
 };
 
-/// etcd's port for clients.
+/// etcd's default client port.
 const PORT: u16 = 2379;
-/// The time for one answer.
+/// The timeout of one call to the source.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// As a key, the first of all keys. As the end of a range, the end of all keys.
+/// etcd's marker for an unbounded range. As `key` it selects from the first key, and as `range_end` up to the last.
 pub(super) const EDGE: Bytes = Bytes::from_static(b"\0");
 
 /// The options that name the source.
@@ -54,7 +54,7 @@ pub struct SourceArgs {
     from_password: Option<String>,
 }
 
-/// The way to a source.
+/// The address and credentials of the source etcd.
 pub(super) struct Endpoint {
     address: String,
     tls: Option<Tls>,
@@ -62,7 +62,7 @@ pub(super) struct Endpoint {
 }
 
 impl SourceArgs {
-    /// An error is a mistake in the options.
+    /// Validates the options and loads the files that they specify. An error is a usage error.
     pub(super) fn checked(self) -> Result<Endpoint, String> {
         let (scheme, rest) = self.from.trim().split_once("://").unwrap_or(("", self.from.trim()));
         match (scheme.to_ascii_lowercase().as_str(), self.from_ca.is_some()) {
@@ -85,9 +85,9 @@ impl SourceArgs {
     }
 }
 
-/// A connection to the source. It only reads.
+/// A read-only connection to the source etcd.
 pub(super) struct Source {
-    /// A world of its own, since the source has other certificates than the cluster.
+    /// A separate environment, because the source uses different TLS certificates than the target cluster.
     env: RealEnv,
     address: String,
     connection: Connection,
@@ -114,8 +114,9 @@ impl Source {
         Ok(source)
     }
 
-    /// Fails unless the port speaks gRPC without TLS, so that a forgotten CA does not send the password in clear text.
-    /// Every such server refuses an unknown method with a status, and a broken connection gives the code `UNKNOWN`.
+    /// Fails unless the port speaks plaintext gRPC, so that a forgotten `--from-ca` does not send the password
+    /// unencrypted. The probe calls an unknown method: any gRPC server rejects it with a status, whereas a broken
+    /// connection yields the code `UNKNOWN`.
     async fn check_plain_grpc(&self) -> Result<(), Failure> {
         let probe = async {
             match self.connection.call::<Empty>("Auth/Probe", &Empty {}).await {
@@ -126,7 +127,7 @@ impl Source {
         self.finish("the first call, without TLS (see --from-ca),", probe).await
     }
 
-    /// The present revision.
+    /// Returns the source's current revision.
     pub async fn revision(&self) -> Result<i64, Failure> {
         let request = RangeRequest { key: EDGE, count_only: true, ..RangeRequest::default() };
         let RangeResponse { header, .. } = self.call("KV/Range", &request).await?;
@@ -134,12 +135,13 @@ impl Source {
         revision.ok_or_else(|| Failure::NotNow(format!("{} names no revision", self.address)))
     }
 
-    /// Up to `limit` keys from `key` on, as of `revision`.
+    /// Reads up to `limit` keys, starting at `key`, as of `revision`.
     pub async fn page(&self, key: Bytes, limit: i64, revision: i64) -> Result<RangeResponse, Failure> {
         self.call("KV/Range", &RangeRequest { key, range_end: EDGE, limit, revision, ..RangeRequest::default() }).await
     }
 
-    /// Whether each event after the revision `after`, up to `last`, passes `test`. False if some are compacted.
+    /// Returns whether all events in the revisions `(after, last]` satisfy `test`. Returns false if some were
+    /// compacted.
     pub async fn all_events(&self, after: i64, last: i64, test: impl Fn(&Event) -> bool) -> Result<bool, Failure> {
         if last <= after {
             return Ok(last == after);
@@ -163,13 +165,13 @@ impl Source {
         self.finish("Watch/Watch", watch).await
     }
 
-    /// The ids of all leases.
+    /// Returns the IDs of all leases.
     pub async fn leases(&self) -> Result<BTreeSet<i64>, Failure> {
         let LeaseLeasesResponse { leases, .. } = self.call("Lease/LeaseLeases", &Empty {}).await?;
         Ok(leases.into_iter().map(|lease| lease.id).collect())
     }
 
-    /// The seconds for which a lease was granted; `None` if it is gone.
+    /// Returns the TTL in seconds with which a lease was granted, or `None` if the lease no longer exists.
     pub async fn granted_ttl(&self, id: i64) -> Result<Option<i64>, Failure> {
         let request = LeaseTimeToLiveRequest { id, keys: false };
         let LeaseTimeToLiveResponse { granted_ttl, .. } = self.call("Lease/LeaseTimeToLive", &request).await?;
@@ -180,6 +182,7 @@ impl Source {
         self.finish(method, self.connection.call(method, request)).await
     }
 
+    /// Awaits `call` for up to [`TIMEOUT`], and adds the method and address to any error.
     async fn finish<R>(&self, method: &str, call: impl Future<Output = Result<R, Status>>) -> Result<R, Failure> {
         let failed = |why: String| Failure::NotNow(format!("{method} at {}: {why}", self.address));
         let answer = within(&self.env, TIMEOUT, call).await;
