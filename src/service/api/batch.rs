@@ -1,53 +1,54 @@
-//! Batches: the lines in the body of `POST /batch`, and those of its answer.
+//! The request and response lines of `POST /batch`.
 //!
-//! Both sides write these lines by hand, since most of their bytes are values that need no escapes.
+//! Client and server both serialize these lines by hand, since most of their bytes are values that need no escapes.
 
 use std::borrow::Cow;
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use serde::{Deserialize, Deserializer, Serialize, de};
 
-/// The path of batches.
+/// The path of the batch endpoint.
 pub const PATH: &str = "/batch";
-/// The media type of their bodies: a JSON object in each line.
+/// The media type of batch requests and responses: one JSON object per line.
 pub const MEDIA_TYPE: &str = "application/x-ndjson";
-/// Parts of a batch.
+/// The maximum number of parts in a batch.
 pub const PARTS_MAX: usize = 1000;
 
-/// A line of a batch: a request to `/kv/KEY`, with its headers and parameters as fields.
+/// One line of a batch: the equivalent of a request to `/kv/KEY`, with its headers and parameters as fields.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields, bound = "'de: 'a")]
 pub struct Part<'a> {
-    /// The kind of the request.
+    /// The operation to perform.
     pub op: PartKind,
     /// The key.
     pub key: Option<Text<'a>>,
     /// The key in base64, instead of `key`.
     pub key_base64: Option<Text<'a>>,
-    /// The value of `set`.
+    /// The value that `set` writes.
     pub value: Option<Text<'a>>,
-    /// That value in base64, instead of `value`.
+    /// The value in base64, instead of `value`.
     pub value_base64: Option<Text<'a>>,
     /// The TTL of `set`, such as `30s`.
     pub ttl: Option<Text<'a>>,
-    /// The version that the key of a write must have, or `*` for any.
+    /// The version that the key must have for a write to happen, or `*` for any version.
     #[serde(default, deserialize_with = "not_null")]
     pub if_match: Option<Text<'a>>,
-    /// `*` if the key of a write must be missing.
+    /// `*` if a write may only happen when the key does not exist.
     #[serde(default, deserialize_with = "not_null")]
     pub if_none_match: Option<Text<'a>>,
-    /// The session and the number of a write.
+    /// The client session and sequence number of a write, as in the `Client-Session` header.
     pub client_session: Option<Text<'a>>,
-    /// A random name of a write.
+    /// A random ID that makes a write safe to retry, as in the `Idempotency-Key` header.
     pub idempotency_key: Option<Text<'a>>,
 }
 
-/// A client that copies the version of a missing key would send null, and its write would have no condition.
+/// Deserializes an optional field, but rejects an explicit null. A client that copies the version of a missing key
+/// would send null, which would silently make its write unconditional.
 fn not_null<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Text<'de>>, D::Error> {
     Text::deserialize(deserializer).map(Some)
 }
 
-/// The kind of a part.
+/// The operation of a batch part.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum PartKind {
@@ -59,25 +60,25 @@ pub enum PartKind {
     Delete,
 }
 
-/// A line of the answer. Lines come in the order in which their parts end.
+/// One line of a batch response. Lines arrive in the order in which their parts complete.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "kebab-case", bound = "'de: 'a")]
 pub struct PartAnswer<'a> {
-    /// The place of the part in its batch, from 0.
+    /// The index of the part in its batch, from 0.
     pub part: usize,
-    /// The status that `/kv/KEY` would have.
+    /// The HTTP status that `/kv/KEY` would have returned.
     pub status: u16,
-    /// The version of the key, if it is there.
+    /// The version of the key, if it exists.
     pub version: Option<Text<'a>>,
-    /// The value that `get` has found, if that is UTF-8.
+    /// The value that `get` read, if it is UTF-8.
     pub value: Option<Text<'a>>,
-    /// Any other value, in base64.
+    /// The value in base64, if it is not UTF-8.
     pub value_base64: Option<Text<'a>>,
-    /// The header `Route-Hint` for the key, if the batch asks for hints and another node leads that key.
+    /// The key's `Route-Hint` header, if the batch requested hints and another node leads the key's shard.
     pub route_hint: Option<Text<'a>>,
 }
 
-/// A string of JSON. It is borrowed from its line unless it has escapes, which serde does for no `Option<Cow>`.
+/// A JSON string that borrows from the input unless it contains escapes. serde never borrows for a plain `Option<Cow>`.
 #[derive(Clone, Debug)]
 pub struct Text<'a>(pub Cow<'a, str>);
 
@@ -103,24 +104,24 @@ impl<'de: 'a, 'a> Deserialize<'de> for Text<'a> {
     }
 }
 
-/// Bytes that a field of JSON has beside its name and its content, at most.
+/// The maximum overhead of a JSON field, in bytes, on top of its name and content.
 const FIELD_BYTES: usize = r#","-base64":"""#.len();
 
-/// The number of bytes that JSON must escape. It has no early end, so that the compiler uses vector instructions.
+/// Counts the bytes that JSON must escape. The loop has no early exit, so that the compiler can vectorize it.
 fn escapes(bytes: &[u8]) -> usize {
     let is_escaped = |byte: u8| (byte < b' ') | (byte == b'"') | (byte == b'\\');
     let count = |piece: &[u8]| piece.iter().fold(0u8, |count, byte| count.wrapping_add(is_escaped(*byte).into()));
     bytes.chunks(128).map(|piece| usize::from(count(piece))).sum()
 }
 
-/// The most bytes that [`put_bytes`] adds for this field.
+/// Returns an upper bound on the bytes that [`put_bytes`] appends for this field.
 pub fn field_bytes_max(name: &str, bytes: &[u8]) -> usize {
     let as_text = bytes.len() + escapes(bytes) * r"u0000".len();
     let content = if str::from_utf8(bytes).is_ok() { as_text } else { bytes.len().div_ceil(3) * 4 };
     FIELD_BYTES + name.len() + content
 }
 
-/// Adds a further field to an open object of JSON: as text, or as `NAME-base64` if the bytes are not UTF-8.
+/// Appends a comma and a field to an unclosed JSON object: as text, or as `NAME-base64` if the bytes are not UTF-8.
 pub fn put_bytes(json: &mut Vec<u8>, name: &str, bytes: &[u8]) {
     json.extend_from_slice(b",\"");
     json.extend_from_slice(name.as_bytes());

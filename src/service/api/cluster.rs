@@ -1,4 +1,4 @@
-//! The shards, the stores and the members of Prophet.
+//! The JSON types that describe shards, stores and the members of Prophet.
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use serde::{Deserialize, Serialize};
@@ -8,21 +8,21 @@ use serde::{Deserialize, Serialize};
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub struct Shards<S = Shard> {
-    /// The store of the node that answers.
+    /// The id of the store on the node that responds.
     pub store_id: u64,
     /// The shards; null if there are none.
     pub shards: Option<Vec<S>>,
 }
 
 impl<S> Shards<S> {
-    /// The shards, also if there are none.
+    /// Returns the shards as a slice, which is empty if the field is null.
     pub fn all(&self) -> &[S] {
         self.shards.as_deref().unwrap_or_default()
     }
 }
 
 impl Shards {
-    /// The shard with this number.
+    /// Returns the shard with this ID.
     pub fn find(&self, id: u64) -> Option<&Shard> {
         self.all().iter().find(|shard| shard.shard_id == id)
     }
@@ -33,18 +33,18 @@ impl Shards {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub struct Shard {
-    /// The number of the shard.
+    /// The id of the shard.
     pub shard_id: u64,
-    /// Its replicas.
+    /// The replicas of the shard.
     pub replicas: Vec<Replica>,
-    /// Its keys.
+    /// The key range of the shard.
     pub range: Range,
-    /// Counts its changes.
+    /// The version of the shard's membership and range.
     pub epoch: Epoch,
-    /// The raft term of its last known leader.
+    /// The raft term of the shard's last known leader.
     pub term: u64,
-    /// The reason why it cannot serve, as `/status` counts it; no replica is shown as its leader then. It is absent for a
-    /// shard that serves, and with `local=true`.
+    /// The reason why the shard cannot serve requests, by the same criteria as `/status`. No replica is shown as the
+    /// leader then. The field is absent for a shard that serves, and with `local=true`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unserved: Option<Unserved>,
 }
@@ -54,9 +54,9 @@ pub struct Shard {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Unserved {
-    /// Half of its voters or more are silent or quarantined.
+    /// At least half of the shard's voters are unreachable or quarantined.
     NoMajority,
-    /// Most of its voters run, and have not elected a leader.
+    /// A majority of the shard's voters is running, but has not elected a leader.
     NoLeader,
 }
 
@@ -65,15 +65,15 @@ pub enum Unserved {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub struct Replica {
-    /// The number of the replica.
+    /// The id of the replica.
     pub replica_id: u64,
-    /// The store that holds it.
+    /// The id of the store that holds the replica.
     pub store_id: u64,
-    /// Whether it leads the shard.
+    /// Whether the replica is the shard's leader.
     pub role: ReplicaRole,
-    /// Whether it is still catching up, and has no vote.
+    /// Whether the replica is a learner, which is still catching up and has no vote.
     pub learner: bool,
-    /// Whether it is damaged and out of service.
+    /// Whether the replica is damaged and out of service.
     pub quarantined: bool,
 }
 
@@ -97,7 +97,7 @@ pub enum ReplicaRole {
 pub struct Range {
     /// The first key. Bytes that are not UTF-8 are shown as replacement characters, which sort differently.
     pub start: String,
-    /// The first key beyond the range, shown in the same way; empty at the end of all keys.
+    /// The exclusive end of the range, shown like `start`; empty if the range has no upper bound.
     pub end: String,
     /// The exact `start` in base64, if that has a replacement character.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -108,7 +108,7 @@ pub struct Range {
 }
 
 impl Range {
-    /// The keys from `start` on and before `end`.
+    /// Creates the range `[start, end)`.
     pub fn new(start: &[u8], end: &[u8]) -> Range {
         let [(start, start_base64), (end, end_base64)] = [start, end].map(|key| {
             let text = String::from_utf8_lossy(key).into_owned();
@@ -118,35 +118,35 @@ impl Range {
         Range { start, end, start_base64, end_base64 }
     }
 
-    /// The bytes of `start`. Compare these, and never the text.
+    /// Returns the exact bytes of `start`. Always compare these, since the text may be lossy.
     pub fn start_key(&self) -> Vec<u8> {
         boundary(&self.start, self.start_base64.as_deref())
     }
 
-    /// The bytes of `end`.
+    /// Returns the exact bytes of `end`.
     pub fn end_key(&self) -> Vec<u8> {
         boundary(&self.end, self.end_base64.as_deref())
     }
 
-    /// Whether `key` is the first key.
+    /// Returns whether the range starts exactly at `key`.
     pub fn begins_at(&self, key: &str) -> bool {
         self.start == key && (self.start_base64.is_none() || self.start_key() == key.as_bytes())
     }
 }
 
-/// The bytes of a boundary. Its `text` is exact unless there is a `base64`.
+/// Returns the exact bytes of a range boundary: the decoded `base64` if present, and otherwise `text`.
 fn boundary(text: &str, base64: Option<&str>) -> Vec<u8> {
     base64.and_then(|base64| BASE64_STANDARD.decode(base64).ok()).unwrap_or_else(|| text.into())
 }
 
-/// Counts the changes of a shard.
+/// The version of a shard's membership and range.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub struct Epoch {
-    /// Grows with each change of the replicas.
+    /// Increases with each change of the shard's replicas.
     pub conf_ver: u64,
-    /// Grows with each change of the range.
+    /// Increases with each change of the shard's range.
     pub version: u64,
 }
 
@@ -154,9 +154,9 @@ pub struct Epoch {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Stores {
-    /// False if Prophet does not answer. Then this is what the node heard last.
+    /// False if Prophet did not respond. The response then shows the last state that the node received.
     pub fresh: bool,
-    /// The stores, also lost and removed ones.
+    /// All stores, including lost and removed ones.
     pub stores: Vec<Store>,
 }
 
@@ -165,48 +165,48 @@ pub struct Stores {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub struct Store {
-    /// The number of the store.
+    /// The id of the store.
     pub store_id: u64,
-    /// The name of its node.
+    /// The name of the store's node.
     #[serde(default)]
     pub name: String,
-    /// The `host:port` of its raft traffic.
+    /// The `host:port` at which the store receives raft messages.
     pub raft_address: String,
-    /// The `host:port` to which other nodes pass requests.
+    /// The `host:port` to which other nodes forward requests.
     pub client_address: String,
-    /// Its labels for placement, each a name and a value.
+    /// The store's placement labels, each a pair of name and value.
     pub labels: Vec<(String, String)>,
-    /// The bytes of its disk, or the configured capacity.
+    /// The size of the store's disk in bytes, or the configured capacity.
     pub capacity: u64,
     /// The bytes that clients may still write.
     pub available: u64,
-    /// The replicas that it holds.
+    /// The number of replicas on the store.
     pub shard_count: u64,
-    /// The replicas that lead.
+    /// The number of those replicas that are leaders of their shards.
     pub leader_count: u64,
-    /// Prophet's decision about it.
+    /// The state that Prophet has assigned to the store.
     pub state: StoreState,
-    /// Milliseconds since its last heartbeat; null if Prophet's leader has had none since it leads.
+    /// Milliseconds since the store's last heartbeat; null if Prophet's leader has received none since its election.
     pub last_heartbeat_ms_ago: Option<u64>,
-    /// Whether it has missed several heartbeats.
+    /// Whether the store has missed several heartbeats.
     #[serde(default)]
     pub silent: bool,
 }
 
-/// Prophet's decision about a store.
+/// The state that Prophet assigns to a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum StoreState {
     /// The store is in use.
     Up,
-    /// It has been silent for too long, and its replicas are rebuilt elsewhere.
+    /// The store has sent no heartbeat for too long, so its replicas are rebuilt elsewhere.
     Down,
-    /// An administrator empties it.
+    /// An administrator has asked for all replicas to be moved off the store.
     Draining,
-    /// An administrator has given it up, and it may not return.
+    /// An administrator has given the store up, and it may not rejoin.
     Lost,
-    /// It was emptied and removed, and may not return.
+    /// The store was drained and removed, and may not rejoin.
     Removed,
 }
 
@@ -215,13 +215,13 @@ pub enum StoreState {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub struct Prophet {
-    /// False if Prophet does not answer. Then this is what the node heard last.
+    /// False if Prophet did not respond. The response then shows the last state that the node received.
     pub fresh: bool,
-    /// The number of the cluster.
+    /// The id of the cluster.
     pub cluster_id: u64,
     /// The `id` of the leading member; zero if it is not known.
     pub leader: u64,
-    /// The members.
+    /// The members of Prophet.
     pub members: Vec<Member>,
 }
 
@@ -230,16 +230,16 @@ pub struct Prophet {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub struct Member {
-    /// The number of the member.
+    /// The id of the member.
     pub id: u64,
-    /// The name of its node.
+    /// The name of the member's node.
     pub name: String,
-    /// The `host:port` of its raft traffic.
+    /// The `host:port` at which the member receives raft messages.
     pub peer_address: String,
-    /// The URL at which stores find the members.
+    /// The URL at which stores discover Prophet's members.
     pub client_url: String,
     /// The `host:port` to which stores send their heartbeats.
     pub rpc_address: String,
-    /// Whether it has a vote. A new member has none until it has caught up.
+    /// Whether the member is a voter. A new member has no vote until it has caught up.
     pub voter: bool,
 }

@@ -1,8 +1,9 @@
-//! The stable name of an error's cause.
+//! The stable, machine-readable error codes of the HTTP API.
 
 use serde::Serialize;
 
-/// The cause of an error, for programs. Later releases may add codes, and the status says whether the request happened.
+/// The machine-readable cause of an error. Later releases may add codes, so use the HTTP status to tell whether the
+/// request took effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, strum::IntoStaticStr, strum::VariantNames)]
 #[serde(rename_all = "kebab-case")]
 #[strum(serialize_all = "kebab-case")]
@@ -32,7 +33,8 @@ pub enum ErrorCode {
     Internal,
 }
 
-/// A string with examples: a client that is generated from a closed list would fail at a later release's code.
+/// Describes the code as a string with examples, not as an enum. A client generated from a closed list would fail on a
+/// code from a later release.
 #[cfg(test)]
 impl schemars::JsonSchema for ErrorCode {
     fn schema_name() -> std::borrow::Cow<'static, str> {

@@ -1,4 +1,4 @@
-//! Exports, of which backups are made.
+//! The JSON types of the export routes, on which backups are built.
 
 use std::collections::BTreeMap;
 
@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use super::users::Role;
 
-/// With this header `/export`, and an administrator's `/scan` and `/txn`, reach the rows of the etcd layer. A write
-/// reserves their range first.
+/// The header that gives `/export`, and an administrator's `/scan` and `/txn`, access to the rows of the etcd layer. A
+/// write with this header first reserves the key range of those rows.
 pub const ETCD_ROWS: (&str, &str) = ("etcd-rows", "true");
 
 /// A page of the rows of one shard. Its keys and values are escaped as in the files of a backup.
@@ -15,31 +15,31 @@ pub const ETCD_ROWS: (&str, &str) = ("etcd-rows", "true");
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub struct Page {
-    /// The rows, as lines of a key, a TAB and a value.
+    /// The rows, one per line, with a TAB between key and value.
     pub rows: String,
     /// The key at which the next shard begins; empty if no other shard follows.
     pub end: String,
     /// The parameters of the next page, which shows the same moment; null at the end of the shard.
     pub next: Option<Next>,
-    /// For each row with a TTL its line, counted from 0, and the milliseconds that it has left.
+    /// For each row with a TTL: its line number, counted from 0, and its remaining TTL in milliseconds.
     pub ttls: Vec<(usize, u64)>,
-    /// The Unix time in milliseconds from which the TTLs count. It is about a second after the page's moment, so that no
-    /// key ends early. It is missing if the shard never had a TTL, and before cluster version 18.
+    /// The Unix time in milliseconds from which the TTLs count. It is about a second after the page's moment, so that
+    /// no key expires early. It is absent if the shard never had a TTL, and before cluster version 18.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stamp: Option<u64>,
-    /// The number of the cluster.
+    /// The id of the cluster.
     pub cluster_id: u64,
-    /// Empty.
+    /// The error message, which is empty on success.
     pub error: String,
 }
 
-/// The parameters of a later page.
+/// The parameters with which to request the next page of an export.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Next {
-    /// Its first key.
+    /// The first key of the next page.
     pub from: String,
-    /// The view that all pages of the export come from. It is empty in a cut.
+    /// The id of the view from which all pages of the export are read. It is empty if the export uses a cut.
     pub view: String,
 }
 
@@ -50,7 +50,7 @@ pub struct Next {
 pub struct ClusterTime {
     /// The highest Unix time in milliseconds that the clocks of a majority of the nodes have reached.
     pub unix_ms: u64,
-    /// Empty.
+    /// The error message, which is empty on success.
     pub error: String,
 }
 
@@ -58,10 +58,10 @@ pub struct ClusterTime {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ExportedMetadata {
-    /// The part that a backup keeps.
+    /// The metadata that a backup stores.
     #[serde(flatten)]
     pub metadata: Metadata,
-    /// Empty.
+    /// The error message, which is empty on success.
     pub error: String,
 }
 
@@ -70,15 +70,15 @@ pub struct ExportedMetadata {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub struct Metadata {
-    /// The number of the cluster.
+    /// The id of the cluster.
     pub cluster_id: u64,
-    /// False if Prophet does not answer. Then this is what the node heard last.
+    /// False if Prophet did not respond. The response then shows the last state that the node received.
     pub fresh: bool,
     /// All users.
     pub users: Vec<ExportedUser>,
     /// All settings by their names, with values as `POST /config` takes them.
     pub settings: BTreeMap<String, String>,
-    /// The highest generation of the versions of keys. Each recovery and each restore from a backup raises it.
+    /// The highest generation that occurs in key versions. Each recovery and each restore from a backup raises it.
     #[serde(default)]
     pub generation: u64,
 }
@@ -89,76 +89,78 @@ pub struct Metadata {
 pub struct ExportedUser {
     /// The name of the user.
     pub name: String,
-    /// The SHA-256 of its token, in hexadecimal digits.
+    /// The SHA-256 hash of the user's token, in hexadecimal.
     #[serde(rename = "token-sha256")]
     pub token_hash: String,
-    /// Its rights beside those to keys.
+    /// The user's role, which grants rights beyond access to keys.
     pub role: Role,
-    /// Prefixes of the keys that it may read.
+    /// The key prefixes that the user may read.
     pub read: Vec<String>,
-    /// Prefixes of the keys that it may read and write.
+    /// The key prefixes that the user may read and write.
     pub write: Vec<String>,
-    /// The user whose keyspace of etcd's API it has in place of its own, or `default`.
+    /// The etcd keyspace that the user accesses instead of its own: the name of the owning user, or `default`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keyspace: Option<String>,
-    /// As `keyspace`, for a user whose `read` and `write` also limit its keys there. A `ctl` that does not know this field
-    /// drops the keyspace with it, and cannot turn the user into one that has all its keys.
+    /// Replaces `keyspace` for a user whose `read` and `write` prefixes also apply within that keyspace. A `ctl` that
+    /// does not know this field drops the keyspace with it, and so cannot accidentally grant access to the whole
+    /// keyspace.
     #[serde(default, rename = "limited-keyspace", skip_serializing_if = "Option::is_none")]
     pub limited_keyspace: Option<String>,
-    /// Whether it has the right to back up.
+    /// Whether the user may take backups.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub backup: bool,
 }
 
-/// News of a backup.
+/// A notification about a backup or a restore.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(tag = "command", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum BackupCommand {
     /// A backup has just been completed.
     Done {},
-    /// A continuous backup has made a point that can be restored.
+    /// A continuous backup has saved a new point in time that can be restored.
     #[serde(rename_all = "kebab-case")]
     Point {
-        /// The milliseconds since its cut.
+        /// The age of the point: milliseconds since its cut was taken.
         age_ms: u64,
     },
-    /// A backup of another cluster is about to be restored. From now on all versions are above those of that cluster.
-    /// It needs the role `admin`.
+    /// A backup of another cluster is about to be restored. All later key versions will be higher than those of that
+    /// cluster. This command needs the role `admin`.
     Restore {
         /// The `generation` in the backup's metadata.
         generation: u64,
     },
 }
 
-/// A question about a whole cut.
+/// A request for the revisions of all shards in a cut.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct RevisionsRequest {
-    /// A cut of `POST /cuts`.
+    /// The id of a cut from `POST /cuts`.
     pub cut: String,
 }
 
-/// The state of all shards in a cut, from which a continuous backup goes on at its next cut.
+/// The revisions of all shards in a cut. A continuous backup uses them to find the changes up to its next cut.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub struct Revisions {
-    /// The number of the cluster.
+    /// The id of the cluster.
     pub cluster_id: u64,
-    /// The stores that have the cut. A store gets a new name at each start. The revisions of two cuts can be compared only
-    /// if these share a name, since copies of the data folders repeat revisions.
+    /// The names of the stores that hold the cut. A store gets a new name at each start. The revisions of two cuts are
+    /// comparable only if these lists share a name, since copies of the data folders reuse revisions.
     pub stores: Vec<String>,
     /// All shards, ascending. Each ends where the next one begins.
     pub shards: Vec<ShardRevision>,
-    /// The id of each shard that has a stamp, and its time in milliseconds. The time of a shard counts its TTLs.
+    /// For each shard that has a stamp: its id, and the time in milliseconds on the shard's clock, by which its TTLs
+    /// are measured.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub times: Vec<(u64, u64)>,
-    /// The highest `stamp` of these shards, as the pages of `/export` have it.
+    /// The highest `stamp` of the shards in `times`, with the same meaning as in a page of `/export`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stamp: Option<u64>,
-    /// Empty.
+    /// The error message, which is empty on success.
     pub error: String,
 }
 
@@ -166,11 +168,12 @@ pub struct Revisions {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ShardRevision {
-    /// Its first key.
+    /// The first key of the shard.
     pub start: String,
-    /// Its revision.
+    /// The revision of the shard in the cut.
     pub revision: u64,
-    /// The keys that transactions have locked, and may change without a new revision. It is missing if there are none.
+    /// The keys that transactions have locked, which may change without a new revision. The field is absent if there
+    /// are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub locked: Vec<String>,
 }
@@ -180,22 +183,22 @@ pub struct ShardRevision {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct EscapedRange {
-    /// Its first key.
+    /// The first key of the range.
     pub start: String,
-    /// The first key beyond it; empty for the end of all keys.
+    /// The exclusive end of the range; empty if the range has no upper bound.
     pub end: String,
 }
 
-/// A question for the keys that have changed before a cut.
+/// A request for the keys that changed between an earlier revision and a cut.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ChangesRequest {
-    /// A cut of `POST /cuts`.
+    /// The id of a cut from `POST /cuts`.
     pub cut: String,
-    /// Keys of one shard of the cut.
+    /// A key range within one shard of the cut.
     pub range: EscapedRange,
-    /// The revision that these keys had in an earlier cut, or the `next` of the page before.
+    /// The revision that the range had in an earlier cut, or the `next` of the previous page.
     pub after: u64,
 }
 
@@ -205,28 +208,30 @@ pub struct ChangesRequest {
 pub struct ChangesPage {
     /// The keys, escaped as in the files of a backup.
     pub keys: Vec<String>,
-    /// Ranges in which any key may have changed: they were deleted, or the store has forgotten their changes.
+    /// Ranges in which any key may have changed, because the range was deleted or the store no longer has its change
+    /// history.
     pub ranges: Vec<EscapedRange>,
     /// The `after` of the next page; null if this page reaches the cut.
     pub next: Option<u64>,
-    /// Empty.
+    /// The error message, which is empty on success.
     pub error: String,
 }
 
-/// A question for some rows of a cut. It has either `keys` or `range`.
+/// A request for selected rows of a cut. It has either `keys` or `range`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct RowsRequest {
-    /// A cut of `POST /cuts`.
+    /// The id of a cut from `POST /cuts`.
     pub cut: String,
-    /// Ascending keys, escaped as in the files of a backup. Those before `next` that the page lacks are missing.
+    /// The keys to read, in ascending order and escaped as in the files of a backup. A key before `next` that is not in
+    /// the page does not exist.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub keys: Vec<String>,
-    /// All keys of this range.
+    /// A range whose keys are all read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub range: Option<EscapedRange>,
-    /// About so many bytes of keys and values in the page; 1 MB by default, and at most.
+    /// The approximate size of the page's keys and values, in bytes. The default and maximum is 1 MB.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bytes: Option<u32>,
 }

@@ -1,7 +1,7 @@
-//! Requests for keys, and their answers.
+//! The JSON types of the requests and responses that read and write keys.
 //!
-//! The server reads and writes the bodies that carry values piece by piece, to bound their memory. They have the same
-//! fields as these types.
+//! To bound memory, the server streams the bodies that carry values instead of using these types. The fields are the
+//! same.
 
 use std::borrow::Cow;
 
@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::ErrorCode;
 
-/// With this header the rows of `/scan` have their TTLs. Before cluster version 18 it is ignored.
+/// The header that makes `/scan` include the TTL of each row. It is ignored before cluster version 18.
 pub const WANT_TTLS: (&str, &str) = ("want-ttls", "1");
 
 /// A key with its new value.
@@ -32,7 +32,7 @@ pub struct Key<'a> {
     pub key: &'a str,
 }
 
-/// The answer to a write, and the body of most errors.
+/// The response to a write, and the body of most errors.
 #[derive(Clone, Debug, Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
@@ -44,12 +44,12 @@ pub struct Written<'a> {
     /// The cause of the error, if there is one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub code: Option<ErrorCode>,
-    /// With the status 409: the lowest number that the session may use next.
+    /// With the status 409: the lowest sequence number that the client session may use next.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next_number: Option<u64>,
 }
 
-/// The answer to a read of one key.
+/// The response to a read of one key.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema), schemars(extend("required" = ["key", "error", "found"])))]
 #[serde(rename_all = "kebab-case")]
@@ -64,7 +64,7 @@ pub struct Read<'a> {
     /// The cause of the error, if there is one.
     #[serde(skip_deserializing, skip_serializing_if = "Option::is_none")]
     pub code: Option<ErrorCode>,
-    /// Whether the key is there.
+    /// Whether the key exists.
     pub found: bool,
     /// The value in base64, if it is not UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -76,30 +76,32 @@ pub struct Read<'a> {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub struct Scanned<R = Row> {
-    /// The rows, ascending by key; with `reverse` descending.
+    /// The rows in ascending key order, or descending with `reverse`.
     pub rows: Vec<R>,
-    /// The `start` of the next page; with `reverse` its `end`. After the last key it is null, and `next-base64` is left out.
+    /// The `start` of the next page, or its `end` with `reverse`. On the last page it is null, and `next-base64` is
+    /// absent.
     pub next: Option<String>,
     /// The `start-base64` or `end-base64` of the next page, if that key is not UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next_base64: Option<String>,
-    /// The `cut` with which the next page shows the same moment. Only pages of a cut that have a next one name it.
+    /// The `cut` to pass for the next page, so that it shows the same moment. It is present only if the scan uses a cut
+    /// and has another page.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cut: Option<String>,
     /// With `count-only`: the number of keys before `next`. There are no rows then.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub count: Option<u64>,
-    /// Empty.
+    /// The error message, which is empty on success.
     pub error: String,
 }
 
-/// A cut that has begun: one moment across all shards.
+/// A newly created cut: a consistent snapshot of all shards at one moment.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Cut {
-    /// Its id, for the parameter `cut`.
+    /// The id of the cut, to be passed as the parameter `cut`.
     pub cut: String,
-    /// Empty.
+    /// The error message, which is empty on success.
     pub error: String,
 }
 
@@ -119,10 +121,10 @@ pub struct Row {
     /// The value in base64, if it is not UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub value_base64: Option<String>,
-    /// With the header `Want-Ttls`: the rest of the key's TTL, such as `1500ms`, if it has one.
+    /// With the header `Want-Ttls`: the key's remaining TTL, such as `1500ms`, if it has one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ttl: Option<String>,
-    /// The Unix time in milliseconds from which that TTL counts, as in a page of `/export`.
+    /// The Unix time in milliseconds from which `ttl` counts, as in a page of `/export`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stamp: Option<u64>,
 }
@@ -132,7 +134,7 @@ pub struct Row {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct DeleteRange {
-    /// The keys that begin with this. It must not be empty.
+    /// The prefix of the keys to delete. It must not be empty.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub prefix: Option<String>,
     /// The prefix in base64.
@@ -144,22 +146,22 @@ pub struct DeleteRange {
     /// The first key in base64.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub start_base64: Option<String>,
-    /// The first key beyond the range. It must not be empty, and needs a `start`.
+    /// The exclusive end of the range. It must not be empty, and needs a `start`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub end: Option<String>,
-    /// The end in base64; empty for the end of all keys.
+    /// The end in base64; empty for a range without an upper bound.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub end_base64: Option<String>,
-    /// True for all keys of the cluster.
+    /// True to delete all keys of the cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub all: Option<bool>,
 }
 
-/// The first key of a shard, in one of two forms.
+/// The first key of a shard, as text or in base64.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
-// A shard boundary. The name of the type and its doc comment are released in the OpenAPI description.
+// A shard boundary. The type keeps its name because the OpenAPI description publishes it.
 pub struct Border {
     /// The key.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -6,38 +6,40 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Keyspaces {
-    /// Ascending by name.
+    /// The keyspaces, sorted by name.
     pub keyspaces: Vec<Keyspace>,
-    /// Empty.
+    /// The error message, which is empty on success.
     pub error: String,
 }
 
-/// A keyspace. Its sizes and leases are measured when they are asked for, so those of a large one may be minutes old.
+/// A keyspace of etcd's API. Its sizes and leases are measured on demand, so the figures of a large keyspace may be
+/// minutes old.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub struct Keyspace {
-    /// The name of its user, or `default`.
+    /// The name of the user who owns the keyspace, or `default`.
     pub name: String,
-    /// Its last revision.
+    /// The latest revision of the keyspace.
     pub revision: i64,
-    /// Earlier revisions cannot be read.
+    /// The revision of the last compaction. Earlier revisions cannot be read.
     pub compacted: i64,
-    /// The bytes of its keys and their present values, in one replica; `null` until they are measured.
+    /// The size of the keys and their current values in one replica, in bytes; `null` until it is measured.
     pub key_bytes: Option<u64>,
-    /// The bytes that a compaction to the last revision would free, likewise.
+    /// The bytes that a compaction to the latest revision would free; `null` until they are measured.
     pub history_bytes: Option<u64>,
-    /// The number of its leases, likewise.
+    /// The number of leases; `null` until it is measured.
     pub leases: Option<u64>,
-    /// Its watchers on the nodes that answer.
+    /// The number of watchers, summed over the nodes that respond.
     pub watchers: u64,
-    /// The revisions that are only in its log so far. Writes wait if too many gather.
+    /// The number of revisions that are in the keyspace's log but not applied yet. Writes wait if too many accumulate.
     pub lag: i64,
-    /// The node that has ordered its writes last; `null` if there is none.
+    /// The node that most recently sequenced the keyspace's writes; `null` if there is none.
     pub sequencer: Option<String>,
 }
 
 impl Keyspace {
-    /// Stands for the empty name of the keyspace that is used without users. No user can have this name.
+    /// The display name of the keyspace that is used without users, whose internal name is empty. No user can have this
+    /// name.
     pub const DEFAULT: &str = "default";
 }

@@ -1,12 +1,12 @@
-//! The JSON bodies of the HTTP API, for the server, the client and `ctl`.
+//! The JSON bodies of the HTTP API, shared by the server, the client and `ctl`.
 //!
 //! Invariants:
 //! - these types need no other module, so the client builds without the server
 //!   (test `modules_import_only_those_below_them`);
-//! - none of them travels between nodes, where a type may not get a field (by construction);
-//! - fields are written in the order in which they stand here (by construction);
-//! - a field that the previous release lacks has a default, so that this build's programs read the answers of its nodes
-//!   (by construction).
+//! - none of these types is sent between nodes, where a type must not gain a field (by construction);
+//! - fields are serialized in the order in which they are declared (by construction);
+//! - a field that the previous release lacks has a default, so that this build can read that release's responses (by
+//!   construction).
 
 pub mod batch;
 pub mod cluster;
@@ -31,12 +31,12 @@ pub mod watch;
 
 use serde::{Deserialize, Serialize};
 
-/// The OpenAPI description of a node's HTTP address. A test generates it from these types and their comments.
+/// The OpenAPI description of the HTTP API. A test generates it from these types and their doc comments.
 pub const OPENAPI: &str = include_str!("openapi.json");
 
 pub use code::ErrorCode;
 
-/// The answer to a command. The body of every error has this field too.
+/// The response to a command. Every error body also has its `error` field.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Outcome {

@@ -1,18 +1,18 @@
-//! The changes that Prophet makes, and the commands of administrators that ask for one.
+//! The JSON types for Prophet's operators, and for the administrative commands that start one.
 
 use serde::{Deserialize, Serialize};
 
-/// The work of Prophet's leader. A new leader begins with none.
+/// The operators and decisions of Prophet's leader. A new leader starts with none.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Operators {
     /// The operators that are under way.
     pub running: Vec<Operator>,
-    /// The operators that have ended lately.
+    /// The operators that finished recently.
     pub recent: Vec<Operator>,
     /// The latest decisions about stores.
     pub decisions: Vec<Decision>,
-    /// The number of operators that this leader has begun.
+    /// The number of operators that the current leader has started.
     pub total: u64,
 }
 
@@ -20,43 +20,43 @@ pub struct Operators {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Operator {
-    /// The number of the shard.
+    /// The id of the shard.
     pub shard: u64,
     /// The kind of change, such as `repair`, `balance-leaders`, `balance-shards`, `location` or `admin`.
     pub kind: String,
-    /// Its steps in words.
+    /// A description of each step of the operator.
     pub steps: Vec<String>,
     /// The number of steps that are done.
     pub done: u32,
     /// The reason for the change.
     pub reason: String,
-    /// How it has ended, in words; empty while it runs.
+    /// A description of how the operator finished; empty while it runs.
     pub outcome: String,
-    /// How it has ended: `done`, `overtaken` by another change of the members, `replaced` by another operator, or
-    /// `cancelled`. It is absent while the operator runs, and nodes before 0.1.7 send none.
+    /// How the operator finished: `done`, `overtaken` by another membership change, `replaced` by another operator, or
+    /// `cancelled`. The field is absent while the operator runs.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub end: String,
-    /// Milliseconds since it began or ended.
+    /// Milliseconds since the operator started, or since it finished if it has.
     pub age_ms: u64,
 }
 
-/// A decision about a store.
+/// A decision by Prophet to change the state of a store.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Decision {
-    /// The store, its new state and the reason.
+    /// A description of the store, its new state and the reason.
     pub what: String,
     /// Milliseconds since the decision.
     pub age_ms: u64,
 }
 
-/// The reasons for the present state of a shard.
+/// An explanation of a shard's current placement.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Explained {
     /// Sentences on why the replicas are where they are, and why they are not being moved.
     pub explanation: Vec<String>,
-    /// Empty.
+    /// The error message, which is empty on success.
     pub error: String,
 }
 
@@ -66,50 +66,50 @@ pub struct Explained {
 #[serde(tag = "command", rename_all = "kebab-case", deny_unknown_fields)]
 #[strum(serialize_all = "kebab-case")]
 pub enum Admin {
-    /// Lets the replica on this store lead the shard.
+    /// Transfers the leadership of the shard to its replica on the store.
     TransferLeader {
-        /// The number of the shard.
+        /// The id of the shard.
         shard: u64,
-        /// The number of the store.
+        /// The id of the store.
         store: u64,
     },
-    /// Gives the shard a replica on this store.
+    /// Adds a replica of the shard on the store.
     AddReplica {
-        /// The number of the shard.
+        /// The id of the shard.
         shard: u64,
-        /// The number of the store.
+        /// The id of the store.
         store: u64,
     },
     /// Removes the shard's replica on this store.
     RemoveReplica {
-        /// The number of the shard.
+        /// The id of the shard.
         shard: u64,
-        /// The number of the store.
+        /// The id of the store.
         store: u64,
     },
-    /// Empties the store, and gives it nothing new.
+    /// Moves all replicas off the store, and places no new ones there.
     Drain {
-        /// The number of the store.
+        /// The id of the store.
         store: u64,
     },
-    /// Uses a drained store again.
+    /// Lets a drained store receive replicas again.
     Undrain {
-        /// The number of the store.
+        /// The id of the store.
         store: u64,
     },
-    /// Takes an empty store out of the cluster for good.
+    /// Permanently removes an empty store from the cluster.
     RemoveStore {
-        /// The number of the store.
+        /// The id of the store.
         store: u64,
     },
-    /// Gives up a store whose data are lost for good, so that its shards go on without it.
+    /// Gives up a store whose data are permanently lost, so that its shards continue without it.
     GiveUp {
-        /// The number of the store.
+        /// The id of the store.
         store: u64,
     },
-    /// Takes a member out of Prophet's group for good.
+    /// Permanently removes a member from Prophet's raft group.
     RemoveMember {
-        /// The number of the member.
+        /// The id of the member.
         member: u64,
     },
 }

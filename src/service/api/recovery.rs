@@ -1,38 +1,39 @@
-//! The recovery of a cluster that has lost nodes for good.
+//! The JSON types for recovering a cluster that has permanently lost nodes.
 
 use serde::{Deserialize, Serialize};
 
 use super::cluster::Range;
 
-/// The result that giving up some stores would have.
+/// A preview of what giving up some stores would do.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub struct Recovery {
-    /// The stores that are left and have answered.
+    /// The remaining stores that have responded.
     pub left: Vec<NamedStore>,
-    /// The stores that are neither named as lost nor have answered. No recovery begins without them.
+    /// The stores that are not listed as lost, but have not responded. A recovery cannot begin without them.
     pub silent: Vec<NamedStore>,
-    /// The stores that are named as lost and have answered. They cannot be given up.
+    /// The stores that are listed as lost, but have responded. They cannot be given up.
     pub running: Vec<NamedStore>,
-    /// The stores that are named as lost, and whose nodes have set files aside as damaged. These files may have writes
-    /// that the recovery loses.
+    /// The stores that are listed as lost, and whose nodes have set files aside as damaged. These files may contain
+    /// writes that the recovery loses.
     #[serde(default)]
     pub files_aside: Vec<NamedStore>,
-    /// All keys, ascending.
+    /// The outcome for each key range, in ascending order. Together the ranges cover all keys.
     pub shards: Vec<Outlook>,
-    /// The keys of shards with a majority that may lose an acknowledged write: each is locked by a transaction whose commit
-    /// is recorded in a shard without a majority. Ascending, with the escapes of an export.
+    /// The keys that may lose an acknowledged write although their shards keep a majority. Each is locked by a
+    /// transaction whose commit is recorded in a shard without a majority. The keys are sorted, and escaped as in an
+    /// export.
     #[serde(default)]
     pub locked_keys: Vec<String>,
-    /// False if `locked-keys` may lack some keys, because a store was not searched to its end, or runs an older build.
+    /// False if `locked-keys` may be incomplete, because a store was not searched fully or runs an older build.
     #[serde(default)]
     pub locked_keys_complete: bool,
-    /// Whether most members of Prophet are left.
+    /// Whether a majority of Prophet's members remains.
     pub prophet_keeps_majority: bool,
-    /// The number of users that the nodes know.
+    /// The number of users that the remaining nodes know of.
     pub users: usize,
-    /// Empty.
+    /// The error message, which is empty on success.
     pub error: String,
 }
 
@@ -41,50 +42,51 @@ pub struct Recovery {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub struct NamedStore {
-    /// The number of the store.
+    /// The id of the store.
     pub store_id: u64,
-    /// The name of its node.
+    /// The name of the store's node.
     pub name: String,
 }
 
-/// The future of a range of keys.
+/// The outcome that a recovery would have for one key range.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub struct Outlook {
-    /// The number of their shard; null if no node knows it.
+    /// The id of the range's shard; null if no node knows it.
     pub shard_id: Option<u64>,
-    /// The keys.
+    /// The key range.
     #[serde(flatten)]
     pub range: Range,
-    /// The future of the shard.
+    /// What the recovery would do to the shard.
     pub fate: Fate,
-    /// False if the fate may get better while a replica catches up.
+    /// False if `fate` may still improve as a replica catches up.
     #[serde(rename = "final")]
     pub is_final: bool,
 }
 
-/// The future of a shard without the lost stores.
+/// What happens to a shard when the lost stores are given up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Fate {
-    /// It keeps a majority. Only its `locked-keys` may lose a write.
+    /// The shard keeps a majority. Only its keys in `locked-keys` may lose a write.
     Kept,
-    /// It goes on with the data of one replica.
+    /// The shard continues with the data of one replica, which may lack the latest writes.
     OneReplica,
-    /// No replica has its rows.
+    /// No remaining replica has the shard's rows, so the shard starts empty.
     Empty,
 }
 
-/// The nodes that are lost for good.
+/// The nodes that are permanently lost.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Lost {
     /// The names of the nodes.
     pub lost: Vec<String>,
-    /// The numbers of their stores. With them a retry is safe after these nodes have returned with empty folders.
+    /// The ids of the lost nodes' stores. They make a retry safe even after these nodes have returned with empty data
+    /// folders.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stores: Option<Vec<u64>>,
 }

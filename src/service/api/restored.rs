@@ -1,23 +1,24 @@
-//! The restore of a whole cluster from snapshots of its volumes.
+//! The JSON types for restoring a whole cluster from volume snapshots.
 
 use serde::{Deserialize, Serialize};
 
 use super::{cluster::Range, recovery::NamedStore};
 
-/// A node's part in a restore from snapshots.
+/// A node's view of a restore from volume snapshots.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub struct Restored {
     /// The name of the restore for which the node waits, or else of its last one; empty if there is none.
     pub name: String,
-    /// The state of that restore.
+    /// The state of the restore in `name`.
     pub state: RestoreState,
     /// The stores for which the node waits.
     pub missing: Vec<NamedStore>,
-    /// The stores without which the cluster goes on.
+    /// The stores that were given up. The cluster continues without them.
     pub given_up: Vec<NamedStore>,
-    /// The keys that may lack writes from before the oldest snapshot. They are known when no store is missing.
+    /// The key ranges that may lack writes from before the oldest snapshot. The list is known only when no store is
+    /// missing.
     pub losses: Vec<LostKeys>,
     /// The reason why the node waits, or why this start has restored nothing, with the remedy; otherwise empty.
     pub why: String,
@@ -28,37 +29,37 @@ pub struct Restored {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum RestoreState {
-    /// The node's data folder has taken part in none.
+    /// The node's data folder has not taken part in any restore.
     #[default]
     None,
-    /// The node waits, and has changed no data.
+    /// The node is waiting for the restore to be decided, and has changed no data.
     Waiting,
-    /// Each shard continues from its latest log, or has done so.
+    /// The restore is decided: each shard continues from the most recent of its logs, or has already done so.
     Decided,
 }
 
-/// Keys of which the folders lack most replicas.
+/// A key range for which the restored data folders lack a majority of the replicas.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub struct LostKeys {
-    /// The keys.
+    /// The key range.
     pub range: Range,
-    /// Whether no folder has them, so that they begin empty.
+    /// Whether no data folder has a replica of the range, so that it starts empty.
     pub is_empty: bool,
 }
 
-/// The decisions for which a restore waits.
+/// An administrator's decisions that let a waiting restore continue.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct ConfirmRestore {
-    /// The value of `restored`.
+    /// The name of the restore, as in the configuration key `restored`.
     pub name: String,
-    /// Missing stores that are given up for good, by the names of their nodes or by their numbers.
+    /// The missing stores to give up permanently, by node name or store id.
     #[serde(default)]
     pub without: Vec<String>,
-    /// Whether the restore goes on in spite of its losses.
+    /// Whether to continue the restore despite its losses.
     #[serde(default)]
     pub accept_loss: bool,
 }

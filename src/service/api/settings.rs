@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 pub struct Settings {
     /// All settings.
     pub settings: Vec<Setting>,
-    /// Empty.
+    /// The error message, which is empty on success.
     pub error: String,
 }
 
@@ -18,11 +18,11 @@ pub struct Settings {
 pub struct Setting {
     /// The name of the setting.
     pub key: String,
-    /// Its value, as in a configuration file.
+    /// The current value, written as in a configuration file.
     pub value: String,
-    /// The valid values, in words.
+    /// A description of the valid values.
     pub valid: String,
-    /// A sentence about it.
+    /// A one-sentence description of the setting.
     pub meaning: String,
 }
 
@@ -34,6 +34,6 @@ pub struct Setting {
 pub struct Change {
     /// The name of the setting.
     pub key: String,
-    /// Its value, as in a configuration file. The quotes around a duration or a size may be left out.
+    /// The new value, written as in a configuration file. The quotes around a duration or a size may be left out.
     pub value: String,
 }

@@ -1,4 +1,4 @@
-//! The health of a cluster, and that of one node.
+//! The JSON types for the health of a cluster and of a single node.
 
 use serde::{Deserialize, Serialize};
 
@@ -11,42 +11,43 @@ use super::ErrorCode;
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub struct Status {
-    /// Whether there is no problem but notices.
+    /// Whether the cluster has no problems other than notices.
     pub healthy: bool,
-    /// The stores in use that answer.
+    /// The number of stores that are in use and respond.
     pub stores: usize,
-    /// The stores that do not answer, without removed ones.
+    /// The number of stores that do not respond, excluding removed ones.
     pub stores_silent: usize,
-    /// All shards.
+    /// The total number of shards.
     pub shards: usize,
-    /// The shards with too few replicas in service to be read or written.
+    /// The number of shards with too few replicas in service to be read or written.
     pub shards_unavailable: usize,
-    /// Other shards without a leader.
+    /// The number of shards without a leader, excluding unavailable ones.
     pub shards_leaderless: usize,
-    /// Other shards with fewer replicas in service than wanted.
+    /// The number of shards with fewer replicas in service than wanted, excluding unavailable and leaderless ones.
     pub shards_short: usize,
-    /// The replicas that each shard should have; zero if that is not known.
+    /// The number of replicas that each shard should have; zero if that is not known.
     pub replicas: usize,
     /// The problems, the most urgent first.
     pub problems: Vec<Problem>,
-    /// The numbers of the stores that do not answer.
+    /// The ids of the stores that do not respond.
     #[serde(default)]
     pub silent_store_ids: Vec<u64>,
-    /// The keys that get most requests of a busy shard, so that no split can spread them.
+    /// The keys that receive most of a busy shard's requests, so that no split can spread the load.
     #[serde(default)]
     pub hot_keys: Vec<HotKey>,
-    /// The second since 1970 at which the last backup was completed. It is missing if Prophet names none.
+    /// The Unix time in seconds at which the last backup completed. The field is absent if Prophet reports none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_backup: Option<u64>,
-    /// The latest second since 1970 that a continuous backup can restore. It is missing if Prophet names none.
+    /// The latest Unix time in seconds to which a continuous backup can restore. The field is absent if Prophet reports
+    /// none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_point: Option<u64>,
-    /// The answer to the parameter `can-stop`.
+    /// Whether the node in the parameter `can-stop` may stop now. The field is absent without that parameter.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub can_stop: Option<CanStop>,
 }
 
-/// A key that gets most requests of a busy shard.
+/// A key that receives most of a busy shard's requests.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
@@ -56,9 +57,9 @@ pub struct HotKey {
     /// The key in base64, if it is not UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key_base64: Option<String>,
-    /// The number of its shard.
+    /// The id of the key's shard.
     pub shard: u64,
-    /// Its requests in a second, estimated from samples.
+    /// The key's requests per second, estimated from samples.
     pub per_second: u64,
 }
 
@@ -67,24 +68,24 @@ pub struct HotKey {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub struct Problem {
-    /// Its kind, which keeps its meaning. Later releases may add codes.
+    /// A stable code for the kind of problem. Later releases may add codes.
     #[serde(default)]
     #[cfg_attr(test, schemars(extend("examples" = <matrixkv_base::wire::ProblemCode as strum::VariantNames>::VARIANTS)))]
     pub code: String,
-    /// Its urgency.
+    /// The severity of the problem.
     pub severity: Severity,
-    /// The trouble, with its cause.
+    /// A description of the problem and its cause.
     pub what: String,
-    /// Milliseconds since it began, if that is known.
+    /// Milliseconds since the problem began, if that is known.
     pub since_ms: Option<u64>,
-    /// The work that the cluster does on it.
+    /// What the cluster is already doing about the problem.
     pub under_way: String,
-    /// The task of an administrator; empty if there is none.
+    /// What an administrator should do; empty if no action is needed.
     pub remedy: String,
 }
 
 impl Problem {
-    /// Whether it has this code.
+    /// Returns whether the problem has this code.
     pub fn is(&self, code: ProblemCode) -> bool {
         self.code == <&str>::from(code)
     }
@@ -107,21 +108,21 @@ pub enum Severity {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct CanStop {
-    /// The node of the request.
+    /// The name of the node that the request asked about.
     pub node: String,
-    /// Whether all shards and Prophet keep a majority without it.
+    /// Whether all shards and Prophet keep a majority without the node.
     pub yes: bool,
-    /// The reasons against it.
+    /// The reasons why the node must not stop.
     pub obstacles: Vec<String>,
 }
 
-/// The sign of life of a process.
+/// The response to a liveness check.
 #[derive(Clone, Debug, Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Alive<'a> {
     /// The word `ok`.
     pub status: &'a str,
-    /// Empty.
+    /// The error message, which is empty on success.
     pub error: &'a str,
 }
 
@@ -131,7 +132,7 @@ pub struct Alive<'a> {
 pub struct Ready<'a> {
     /// Either `ready` or `not ready`.
     pub status: &'a str,
-    /// The error of the first needed check that fails; empty if the node is ready.
+    /// The error of the first required check that fails; empty if the node is ready.
     pub error: &'a str,
     /// The cause of the error, if there is one.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -147,11 +148,11 @@ pub struct Ready<'a> {
 pub struct Check<'a> {
     /// The name of the check.
     pub name: &'a str,
-    /// Whether it passes.
+    /// Whether the check passes.
     pub ok: bool,
-    /// Whether the node is not ready if this check fails.
+    /// Whether the check must pass for the node to be ready.
     pub needed: bool,
-    /// The reason why it fails; empty if it passes.
+    /// The reason why the check fails; empty if it passes.
     pub error: &'a str,
 }
 

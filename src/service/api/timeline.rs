@@ -7,11 +7,11 @@ use serde::{Deserialize, Serialize};
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub struct Timeline {
-    /// The latest 200 events of each kind, the oldest first. Only an administrator gets commands.
+    /// The latest 200 events of each kind, oldest first. Only an administrator sees events of the kind `command`.
     pub events: Vec<TimelineEvent>,
-    /// The nodes whose latest events may be missing, since they do not answer.
+    /// The nodes that did not respond, so that their latest events may be missing.
     pub missing_nodes: Vec<String>,
-    /// Empty.
+    /// The error message, which is empty on success.
     pub error: String,
 }
 
@@ -20,13 +20,13 @@ pub struct Timeline {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub struct TimelineEvent {
-    /// Its time, in milliseconds since 1970 by the clock of the node that answers.
+    /// The Unix time of the event in milliseconds, by the clock of the node that responds.
     pub at_ms: u64,
     /// One of `outage`, `node`, `election`, `split`, `merge`, `repair`, `move`, `decision` and `command`. Later releases
     /// may add kinds.
     pub kind: String,
-    /// The event in words, which may change with any release.
+    /// A description of the event. The wording may change with any release.
     pub what: String,
-    /// The nodes that have recorded it.
+    /// The nodes that recorded the event.
     pub nodes: Vec<String>,
 }

@@ -1,36 +1,37 @@
-//! The origin of a cluster's load.
+//! The JSON types that show where a cluster's load comes from.
 
 use serde::{Deserialize, Serialize};
 
-/// The requests of clients in the last 10 to 20 seconds, over all nodes.
+/// Statistics on the client requests of the last 10 to 20 seconds, across all nodes.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub struct Top {
-    /// The ten busiest users by requests and the ten by bytes, those with most requests first.
+    /// The ten busiest users by requests and the ten by bytes, sorted by descending request rate.
     pub users: Vec<Busy>,
-    /// The addresses of clients, likewise.
+    /// The busiest client addresses, selected and sorted like `users`.
     pub addresses: Vec<Busy>,
-    /// Keys, likewise. A scan or a transaction counts for its first key.
+    /// The busiest keys, selected and sorted like `users`. A scan or a transaction is attributed to its first key.
     pub keys: Vec<Busy>,
     /// The latest requests that took longer than `limits.slow-request`, the latest first.
     pub slow_requests: Vec<SlowRequest>,
-    /// The nodes whose requests are not counted, since they do not answer.
+    /// The nodes that did not respond, so that their requests are not counted.
     pub missing_nodes: Vec<String>,
-    /// Empty.
+    /// The error message, which is empty on success.
     pub error: String,
 }
 
-/// A user, an address or a key. Under load the figures come from a sample.
+/// The load of one user, address or key. Under heavy load the figures are estimated from a sample.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub struct Busy {
-    /// Its first 128 bytes. Control characters and bytes that are no UTF-8 are escaped.
+    /// The first 128 bytes of the user name, address or key. Control characters and bytes that are not UTF-8 are
+    /// escaped.
     pub name: String,
-    /// Its requests.
+    /// The number of requests per second.
     pub requests_per_second: f64,
-    /// Their bytes of keys and values, in both directions.
+    /// The bytes of keys and values per second, in both directions.
     pub bytes_per_second: f64,
 }
 
@@ -39,22 +40,22 @@ pub struct Busy {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub struct SlowRequest {
-    /// The node that took it.
+    /// The node that received the request.
     pub node: String,
-    /// Its beginning, in milliseconds since 1970 by that node's clock.
+    /// The Unix time in milliseconds at which the request began, by the clock of the node that received it.
     pub began_ms: u64,
-    /// Its time.
+    /// The duration of the request, in milliseconds.
     pub took_ms: u64,
-    /// Its kind, as in the metrics.
+    /// The kind of the request, as in the metrics.
     pub kind: String,
-    /// Its outcome, as in the metrics.
+    /// The outcome of the request, as in the metrics.
     pub outcome: String,
-    /// Its user; empty without users.
+    /// The user who sent the request; empty in a cluster without users.
     pub user: String,
-    /// The address of its client.
+    /// The address of the client.
     pub address: String,
-    /// Its first key, as the name of a busy one.
+    /// The first key of the request, shortened and escaped like the `name` of a busy key.
     pub key: String,
-    /// Where its time went, in words.
+    /// A description of where the request spent its time.
     pub spent: String,
 }

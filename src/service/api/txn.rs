@@ -1,7 +1,7 @@
-//! Transactions: the body of `POST /txn`, and its answer.
+//! The JSON types for the request and response of `POST /txn`.
 //!
-//! Versions are strings, since many readers of JSON would round a long number. The server writes the answer piece by
-//! piece, with the fields of these types.
+//! Versions are strings, since many JSON parsers round large integers. The server streams the response instead of using
+//! these types, but with the same fields.
 
 use std::{fmt, marker::PhantomData};
 
@@ -10,23 +10,23 @@ use serde::{
     de::{Error, MapAccess, SeqAccess, Visitor, value::MapAccessDeserializer},
 };
 
-/// Entries of each list of a transaction: enough to read and to write each of its keys.
+/// The maximum length of each list in a transaction, which is enough to both read and write each of its keys.
 pub const ENTRIES_MAX: usize = 2048;
 
-/// Conditions and steps on up to 1,024 keys. They take effect at one moment, wholly or not at all.
+/// Conditions and steps on up to 1,024 keys. The transaction takes effect atomically.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Transaction {
-    /// The conditions.
+    /// The conditions, all of which must hold for `then` to run.
     #[serde(rename = "if", default, skip_serializing_if = "Vec::is_empty", deserialize_with = "entries")]
     #[cfg_attr(test, schemars(length(max = ENTRIES_MAX)))]
     pub conditions: Vec<Condition>,
-    /// The steps if all conditions hold.
+    /// The steps to run if all conditions hold.
     #[serde(default, skip_serializing_if = "Vec::is_empty", deserialize_with = "entries")]
     #[cfg_attr(test, schemars(length(max = ENTRIES_MAX)))]
     pub then: Vec<Step>,
-    /// The steps if a condition does not hold.
+    /// The steps to run if any condition does not hold.
     #[serde(rename = "else", default, skip_serializing_if = "Vec::is_empty", deserialize_with = "entries")]
     #[cfg_attr(test, schemars(length(max = ENTRIES_MAX)))]
     pub otherwise: Vec<Step>,
@@ -43,7 +43,7 @@ pub struct Condition {
     /// The key in base64, instead of `key`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key_base64: Option<String>,
-    /// Whether the key must be there, or must be missing.
+    /// True if the key must exist, and false if it must not.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub exists: Option<bool>,
     /// The version that the key must have: the digits of its `ETag`.
@@ -52,12 +52,12 @@ pub struct Condition {
     /// The value that the key must have.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub value: Option<String>,
-    /// That value in base64, instead of `value`.
+    /// The required value in base64, instead of `value`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub value_base64: Option<String>,
 }
 
-/// A step on a key. It sees the writes of the steps before it.
+/// An operation on one key. A step sees the writes of the steps before it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
@@ -73,7 +73,7 @@ pub struct Step {
     /// The value of `set` and `append`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub value: Option<String>,
-    /// That value in base64, instead of `value`.
+    /// The value in base64, instead of `value`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub value_base64: Option<String>,
     /// The number that `add` adds. It may be negative.
@@ -82,10 +82,10 @@ pub struct Step {
     /// The key that `copy` reads.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub from: Option<String>,
-    /// That key in base64, instead of `from`.
+    /// The key that `copy` reads, in base64, instead of `from`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub from_base64: Option<String>,
-    /// The TTL of the key from then on: a duration such as `30s`, `none` or `keep`. Without it, `set` removes the
+    /// The new TTL of the key: a duration such as `30s`, `none` or `keep`. If the field is absent, `set` removes the
     /// TTL, and `add` and `append` keep it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ttl: Option<String>,
@@ -104,27 +104,28 @@ pub enum StepKind {
     Delete,
     /// Adds `by` to the value, which must be a decimal integer of 64 bits. A missing key counts as zero.
     Add,
-    /// Adds `value` at the end of the value. A missing key counts as empty.
+    /// Appends `value` to the key's value. A missing key counts as empty.
     Append,
-    /// Gives the key the TTL `ttl`, if it is there.
+    /// Sets the key's TTL to `ttl`, if the key exists.
     Expire,
-    /// Gives the key the value and the TTL of `from`, if that is there.
+    /// Copies the value and the TTL of the key `from` to the key, if `from` exists.
     Copy,
 }
 
-/// The answer to a transaction that is done.
+/// The response to a completed transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub struct Transacted {
-    /// The branch whose steps are done.
+    /// The branch whose steps were run.
     pub branch: Branch,
-    /// The result of each of these steps. A retry gets those of its first attempt, or null if they are not kept.
+    /// The result of each step that was run. A retry gets the results of the first attempt, or null if they were not
+    /// kept.
     pub results: Option<Vec<StepResult>>,
     /// The reason why `results` is null.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub results_missing: Option<String>,
-    /// Empty.
+    /// The error message, which is empty on success.
     pub error: String,
 }
 
@@ -144,18 +145,18 @@ pub enum Branch {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub struct StepResult {
-    /// Whether the key was there before the step; for `copy`, whether `from` was.
+    /// Whether the key existed before the step; for `copy`, whether `from` did.
     pub found: bool,
-    /// The version of the key after the step, if it is there.
+    /// The version of the key after the step, if the key exists.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
-    /// The value that `get` has found. It is left out if it is not UTF-8.
+    /// The value that `get` read. The field is absent if the value is not UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub value: Option<String>,
-    /// That value in base64, if it is not UTF-8.
+    /// The value that `get` read, in base64, if it is not UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub value_base64: Option<String>,
-    /// The rest of the TTL that `get` has found, such as `1500ms`.
+    /// The remaining TTL of the key that `get` read, such as `1500ms`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ttl: Option<String>,
     /// The sum after `add`, or the length of the value after `append`.
@@ -164,16 +165,17 @@ pub struct StepResult {
 }
 
 impl Transaction {
-    /// The transaction in this JSON. An error names the line and the column.
+    /// Parses a transaction from JSON. An error includes the line and column.
     pub fn parse(json: &[u8]) -> serde_json::Result<Transaction> {
-        // One check of the whole text is faster than one of each string, but it would name no line.
+        // Validating all the UTF-8 up front is faster than once per string, but reports no line. So invalid input takes
+        // the slow path.
         let read = str::from_utf8(json).map_or_else(|_| serde_json::from_slice(json), serde_json::from_str);
         read.map(|Object(transaction)| transaction)
     }
 }
 
 impl Step {
-    /// A step without a key or any other field.
+    /// Creates a step for `op`, with all other fields unset.
     pub fn new(op: StepKind) -> Step {
         Step {
             op,
@@ -195,7 +197,8 @@ impl fmt::Display for StepKind {
     }
 }
 
-/// A `T` that is written as an object. serde alone also takes the list of its fields' values.
+/// A wrapper that deserializes `T` only from a JSON object. By default, serde would also accept an array of field
+/// values.
 struct Object<T>(T);
 
 impl<'de, T: Deserialize<'de>> Deserialize<'de> for Object<T> {
@@ -218,7 +221,8 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Object<T> {
     }
 }
 
-/// Reads a list of objects. It stops behind [`ENTRIES_MAX`], since an entry takes many times the bytes of its JSON.
+/// Deserializes a list of objects. Fails beyond [`ENTRIES_MAX`] entries, since an entry takes many times more memory
+/// than its JSON.
 fn entries<'de, D: Deserializer<'de>, T: Deserialize<'de>>(reader: D) -> Result<Vec<T>, D::Error> {
     struct Entries<T>(PhantomData<T>);
 

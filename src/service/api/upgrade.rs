@@ -1,4 +1,4 @@
-//! The progress of an upgrade.
+//! The JSON types for monitoring and finishing a cluster upgrade.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(tag = "command", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum UpgradeCommand {
-    /// Ends the hold of all nodes. No node can be rolled back after that.
+    /// Finishes an upgrade that nodes hold open. No node can be rolled back after that.
     Finish {},
 }
 
@@ -16,15 +16,15 @@ pub enum UpgradeCommand {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub struct Upgrade {
-    /// The version of the cluster, as far as the asked node knows it.
+    /// The version of the cluster, as far as the responding node knows it.
     pub cluster_version: u16,
-    /// The newest version that any node's build knows.
+    /// The newest cluster version that any node's build supports.
     pub newest_version: u16,
     /// Whether an administrator has told the nodes to finish the upgrade.
     pub finishing: bool,
-    /// Each store in use, by its last heartbeat.
+    /// The node of each store in use, as of its last heartbeat.
     pub nodes: Vec<UpgradedNode>,
-    /// Empty.
+    /// The error message, which is empty on success.
     pub error: String,
 }
 
@@ -33,14 +33,14 @@ pub struct Upgrade {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub struct UpgradedNode {
-    /// The number of its store.
+    /// The id of the node's store.
     pub store_id: u64,
-    /// Its name.
+    /// The name of the node.
     pub name: String,
-    /// The newest version that its build knows.
+    /// The newest cluster version that the node's build supports.
     pub build: u16,
-    /// The version that a build must know to open its data folder.
+    /// The cluster version that a build must support to open the node's data folder.
     pub folder: u16,
-    /// Whether it holds the upgrade open.
+    /// Whether the node holds the upgrade open (`hold-upgrade`), so that a rollback stays possible.
     pub holds: bool,
 }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 pub struct Users {
     /// All users.
     pub users: Vec<User>,
-    /// Empty.
+    /// The error message, which is empty on success.
     pub error: String,
 }
 
@@ -18,41 +18,42 @@ pub struct Users {
 pub struct User {
     /// The name of the user.
     pub name: String,
-    /// Its rights beside those to keys.
+    /// The user's role, which grants rights beyond access to keys.
     pub role: Role,
-    /// Prefixes of the keys that it may read.
+    /// The key prefixes that the user may read.
     pub read: Vec<String>,
-    /// Prefixes of the keys that it may read and write.
+    /// The key prefixes that the user may read and write.
     pub write: Vec<String>,
-    /// The user whose keyspace of etcd's API it has in place of its own, or `default`.
+    /// The etcd keyspace that the user accesses instead of its own: the name of the owning user, or `default`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keyspace: Option<String>,
-    /// Whether `read` and `write` also limit its keys in that keyspace. Otherwise it has the whole keyspace.
+    /// Whether the `read` and `write` prefixes also apply within `keyspace`. Otherwise the user has access to the whole
+    /// keyspace.
     #[serde(default, rename = "prefixes-apply", skip_serializing_if = "std::ops::Not::not")]
     pub prefixes_apply: bool,
-    /// Whether it has the right to back up. That includes the role viewer, and reading all keys.
+    /// Whether the user may take backups. This right includes the role `viewer`, and reading all keys.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub backup: bool,
-    /// The second since 1970 at which the last of its old tokens ends, or has ended.
+    /// The Unix time in seconds at which the last of the user's old tokens expires, or has expired.
     #[serde(default, rename = "old-tokens-end", skip_serializing_if = "Option::is_none")]
     pub old_tokens_end: Option<u64>,
 }
 
-/// Whether the user `name` with this `keyspace` shares the keyspace of another user, instead of owning one.
+/// Returns whether the user `name` with this `keyspace` shares another user's keyspace, instead of owning one.
 pub fn is_shared_keyspace(name: &str, keyspace: Option<&str>) -> bool {
     keyspace.is_some_and(|keyspace| keyspace != name)
 }
 
-/// The routes that a user may use. Each role has those of the roles before it.
+/// A role, which determines the routes that a user may call. Each role includes the ones before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// Its own keys alone.
+    /// May only access the keys that its prefixes allow.
     Client,
-    /// The state of the cluster too.
+    /// May also view the state of the cluster.
     Viewer,
-    /// All keys and all commands.
+    /// May access all keys and run all commands.
     Admin,
 }
 
@@ -67,26 +68,26 @@ pub enum Change {
     Put {
         /// The name of the user.
         name: String,
-        /// The SHA-256 of its token, in hexadecimal digits.
+        /// The SHA-256 hash of the user's token, in hexadecimal.
         #[serde(rename = "token-sha256")]
         #[cfg_attr(test, schemars(pattern("^[0-9a-fA-F]{64}$")))]
         token_hash: String,
-        /// Its rights beside those to keys.
+        /// The user's role, which grants rights beyond access to keys.
         role: Role,
-        /// Prefixes of the keys that it may read.
+        /// The key prefixes that the user may read.
         #[serde(default)]
         read: Vec<String>,
-        /// Prefixes of the keys that it may read and write.
+        /// The key prefixes that the user may read and write.
         #[serde(default)]
         write: Vec<String>,
-        /// The user whose keyspace of etcd's API it has in place of its own, or `default`.
+        /// The etcd keyspace that the user accesses instead of its own: the name of the owning user, or `default`.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         keyspace: Option<String>,
-        /// Whether `read` and `write` also limit its keys in the keyspace of another user. That is the default, and needs
-        /// cluster version 18. With false, any `write` allows writing that whole keyspace.
+        /// Whether the `read` and `write` prefixes also apply within another user's keyspace. The default is true,
+        /// which needs cluster version 18. With false, any `write` prefix allows writing the whole keyspace.
         #[serde(default, rename = "prefixes-apply", skip_serializing_if = "Option::is_none")]
         prefixes_apply: Option<bool>,
-        /// Whether it has the right to back up.
+        /// Whether the user may take backups.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         backup: bool,
     },
@@ -99,11 +100,11 @@ pub enum Change {
     Rotate {
         /// The name of the user.
         name: String,
-        /// The SHA-256 of the new token, in hexadecimal digits.
+        /// The SHA-256 hash of the new token, in hexadecimal.
         #[serde(rename = "token-sha256")]
         #[cfg_attr(test, schemars(pattern("^[0-9a-fA-F]{64}$")))]
         token_hash: String,
-        /// The time after which its earlier tokens end at the latest, such as `1h` or `0s`.
+        /// The longest time for which the user's earlier tokens remain valid, such as `1h` or `0s`.
         #[serde(rename = "keep-old")]
         keep_old: String,
     },
@@ -114,21 +115,22 @@ pub enum Change {
         /// The rights to add.
         rights: Rights,
     },
-    /// Takes rights from a user, and keeps its token. It is refused unless the user was given each of them.
+    /// Removes rights from a user, and keeps its token. The request is rejected unless the user was given each of these
+    /// rights.
     Revoke {
         /// The name of the user.
         name: String,
-        /// The rights to take. A user that loses a role has the role client afterwards.
+        /// The rights to remove. A user that loses a role has the role `client` afterwards.
         rights: Rights,
     },
 }
 
-/// Some rights of a user.
+/// A set of rights to grant or revoke.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Rights {
-    /// A role.
+    /// The role to grant or revoke.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub role: Option<Role>,
     /// Prefixes of keys to read.
@@ -142,23 +144,23 @@ pub struct Rights {
     pub backup: bool,
 }
 
-/// A change of the users that is decided.
+/// The response to a change of the users that Prophet has accepted.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct UserChanged {
-    /// Empty.
+    /// The error message, which is empty on success.
     pub error: String,
-    /// All nodes.
+    /// All nodes, each with whether it has received the change.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nodes: Vec<NodeKnowledge>,
 }
 
-/// Whether a node knows a change of the users.
+/// Whether a node has received a change of the users.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct NodeKnowledge {
     /// The name of the node.
     pub name: String,
-    /// False if it has not confirmed that in time. It learns of the change when it next reaches Prophet.
+    /// False if the node did not confirm the change in time. It receives the change when it next reaches Prophet.
     pub knows: bool,
 }

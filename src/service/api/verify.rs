@@ -1,8 +1,8 @@
-//! The verification of all stored data.
+//! The JSON types for scrubbing all stored data and comparing replicas.
 
 use serde::{Deserialize, Serialize};
 
-/// An order to all nodes.
+/// A request for all nodes to verify their data.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
@@ -17,38 +17,38 @@ pub struct Verify {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub struct Verified {
-    /// Each store in use.
+    /// The state of each store in use.
     pub stores: Vec<VerifiedStore>,
-    /// The comparison of the replicas' hashes; null while a store reads its data.
+    /// The comparison of the replicas' hashes; null while any store is still reading its data.
     pub replicas: Option<Compared>,
-    /// Empty.
+    /// The error message, which is empty on success.
     pub error: String,
 }
 
-/// The progress and the damage of one store.
+/// The progress of one store's scrub, and the damage that is known.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub struct VerifiedStore {
-    /// The number of the store.
+    /// The id of the store.
     pub store_id: u64,
-    /// The name of its node.
+    /// The name of the store's node.
     pub name: String,
-    /// The state of its scrub.
+    /// The state of the store's scrub.
     pub state: ScrubState,
-    /// Bytes of keys and values that it has read.
+    /// The bytes of keys and values that the scrub has read so far.
     pub bytes_read: u64,
-    /// Bytes of its keys and values when it began.
+    /// The bytes of keys and values in the store when the scrub began.
     pub bytes_total: u64,
-    /// Damaged values that it has repaired since its node started.
+    /// The number of damaged values that the store has repaired since its node started.
     pub repaired: u64,
-    /// Damaged values that it has not repaired yet.
+    /// The number of damaged values that the store has not repaired yet.
     pub damaged: u64,
-    /// Keys of those that no replica can read, 100 at most. Bytes other than printable ASCII are escaped.
+    /// Up to 100 keys whose values are damaged on all replicas. Bytes other than printable ASCII are escaped.
     pub lost_keys: Vec<String>,
-    /// The error that has shown that one of its files is damaged.
+    /// The error that revealed a damaged file on the store; null if there is none.
     pub damaged_file: Option<String>,
-    /// Shards whose rows on this store do not add up to their hash. These replicas are replaced.
+    /// The ids of the shards whose rows on this store do not match the replica's hash. These replicas are replaced.
     pub miscounted: Vec<u64>,
 }
 
@@ -57,25 +57,26 @@ pub struct VerifiedStore {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum ScrubState {
-    /// The store does not answer.
+    /// The store does not respond.
     Silent,
-    /// None has begun since its node started, or a damaged file has ended it.
+    /// No scrub has begun since the node started, or a damaged file has aborted it.
     Idle,
-    /// It reads its data.
+    /// The store is reading its data.
     Reading,
-    /// It has read all its data.
+    /// The store has read all its data.
     Done,
 }
 
-/// The shards, by the hashes of their replicas.
+/// The result of comparing the hashes of each shard's replicas.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub struct Compared {
     /// The number of shards whose replicas are equal.
     pub equal: usize,
-    /// Shards with replicas that differ after the same entry.
+    /// The ids of the shards whose replicas differ after applying the same log entry.
     pub different: Vec<u64>,
-    /// Shards with a replica that was not compared, because it lags too far, has no data, or its store does not answer.
+    /// The ids of the shards with a replica that was not compared, because it lags too far or has no data, or its store
+    /// does not respond.
     pub undecided: Vec<u64>,
 }

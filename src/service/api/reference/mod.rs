@@ -1,5 +1,5 @@
-//! Generates `openapi.json` and `tests/snapshots/admin-api.md` from the types of the API. Only tests compile this
-//! module, so the server carries the description and no generator. `BLESS=1 cargo test --lib reference` rewrites the
+//! Generates `openapi.json` and `tests/snapshots/admin-api.md` from the API types. This module is only compiled for
+//! tests, so the server embeds the description but not the generator. `BLESS=1 cargo test --lib reference` rewrites the
 //! files.
 
 #[path = "../../../../tests/support/generated.rs"]

@@ -1,11 +1,11 @@
-//! Builds a document of OpenAPI 3.1, route by route.
+//! Builds an OpenAPI 3.1 document, route by route.
 
 use schemars::{JsonSchema, Schema, SchemaGenerator, generate::SchemaSettings, transform::RecursiveTransform};
 use serde_json::{Map, Value, json};
 
 use crate::api::{keys::Written, users::Role};
 
-/// The errors that routes share: the status, the name of the response, and its meaning.
+/// The error responses that routes share, each with its status, component name and description.
 const ERRORS: [(u16, &str, &str); 10] = [
     (400, "Invalid", "The request is wrong, and did not happen. `error` says what would be valid."),
     (401, "Unauthenticated", "The request needs the token of a user, and did not happen."),
@@ -19,16 +19,17 @@ const ERRORS: [(u16, &str, &str); 10] = [
     (504, "Unknown", "The write may have happened."),
 ];
 
-/// A description that is being built.
+/// A builder for the OpenAPI document.
 pub(super) struct Description {
-    /// A field with a default is optional in a request, and always there in an answer. So each has its generator.
+    /// The schema generator for requests. Responses need their own, because a field with a default is optional in a
+    /// request but always present in a response.
     requests: SchemaGenerator,
     answers: SchemaGenerator,
     tags: Vec<Value>,
     paths: Value,
 }
 
-/// A method on a path, which is being described.
+/// A builder for one operation: an HTTP method on a path.
 pub(super) struct Route<'a> {
     requests: &'a mut SchemaGenerator,
     answers: &'a mut SchemaGenerator,
@@ -50,12 +51,12 @@ impl Description {
         }
     }
 
-    /// The routes that follow belong to this group.
+    /// Starts a group (an OpenAPI tag), to which all subsequently added routes belong.
     pub fn group(&mut self, name: &str, text: &str) {
         self.tags.push(json!({ "name": name, "description": text }));
     }
 
-    /// Adds a route such as `GET /shards`. Generated clients name their function by `id`.
+    /// Adds a route such as `GET /shards`. `id` is the operation ID, which generated clients use as the function name.
     pub fn route(&mut self, route: &str, id: &str, summary: &str) -> Route<'_> {
         let (method, path) = route.split_once(' ').unwrap();
         let operation = &mut self.paths[path][method.to_lowercase()];
@@ -94,14 +95,15 @@ impl Description {
     }
 }
 
-/// Joins the lines of a doc comment.
+/// Joins the wrapped lines of a doc comment in the schema's description.
 fn unwrap_lines(schema: &mut Schema) {
     if let Some(Value::String(text)) = schema.get_mut("description") {
         *text = text.replace('\n', " ");
     }
 }
 
-/// schemars describes an enum with doc comments as a `oneOf` of constants. Generated clients take only the first.
+/// Rewrites a `oneOf` of string constants as a plain `enum`. schemars emits the `oneOf` for a documented enum, but
+/// generated clients accept only its first choice.
 fn constants_as_enum(schema: &mut Schema) {
     let Some(Value::Array(choices)) = schema.get("oneOf") else { return };
     if !choices.iter().all(|choice| choice["const"].is_string()) {
@@ -115,31 +117,33 @@ fn constants_as_enum(schema: &mut Schema) {
     schema.insert("x-enum-descriptions".into(), meanings);
 }
 
-/// OpenAPI 3.1 defines only signed formats. A generator may take 32 bits for `uint64`, too few for the size of a disk.
+/// Replaces unsigned integer formats with `int64`, since OpenAPI 3.1 defines only signed ones. A generator may map
+/// `uint64` to 32 bits, too few for a disk size.
 fn integers_as_int64(schema: &mut Schema) {
     if schema.get("format").and_then(Value::as_str).is_some_and(|format| format.starts_with("uint")) {
         schema.insert("format".into(), "int64".into());
     }
-    // Every generator reads a plain number as a double.
+    // `double` is redundant, since every generator reads a plain number as one.
     if schema.get("format").is_some_and(|format| format == "double") {
         schema.remove("format");
     }
 }
 
 impl Route<'_> {
-    /// Says more than the summary.
+    /// Adds a longer description to the route's summary.
     pub fn details(self, text: &str) -> Self {
         self.operation["description"] = text.into();
         self
     }
 
-    /// In a cluster with users the route needs this role. It can fail as every request to the cluster can.
+    /// Declares the role that the route requires in a cluster with users. Also adds the errors that any request to the
+    /// cluster can return.
     pub fn needs(self, role: Role) -> Self {
         self.operation["security"] = json!([{ "token": [role] }, { "password": [role] }]);
         self.fails(&[400, 401, 403, 503])
     }
 
-    /// The route may answer with these [`ERRORS`].
+    /// Declares that the route may return the [`ERRORS`] with these statuses.
     pub fn fails(self, statuses: &[u16]) -> Self {
         for status in statuses {
             let (_, name, _) = ERRORS.iter().find(|error| error.0 == *status).unwrap();
@@ -149,7 +153,8 @@ impl Route<'_> {
         self
     }
 
-    /// As [`Self::fails`], for errors whose body is a `T` unless the request was refused by its head.
+    /// Declares errors like [`Self::fails`], but with a `T` as their body, unless the request was rejected before it
+    /// reached the route.
     pub fn fails_with<T: JsonSchema>(self, statuses: &[u16]) -> Self {
         let schema = json!({ "anyOf": [self.answers.subschema_for::<T>(), self.answers.subschema_for::<Written>()] });
         for (status, _, text) in ERRORS.iter().filter(|error| statuses.contains(&error.0)) {
@@ -159,12 +164,12 @@ impl Route<'_> {
         self
     }
 
-    /// An optional parameter, whose `place` is `query` or `header`.
+    /// Adds an optional parameter. `place` is `query` or `header`.
     pub fn optional(self, place: &str, name: &str, schema: Value, text: &str) -> Self {
         self.parameter(json!({ "in": place, "name": name, "schema": schema, "description": text }))
     }
 
-    /// A parameter that every request has, in `query` or `path`.
+    /// Adds a required parameter. `place` is `query` or `path`.
     pub fn required(self, place: &str, name: &str, schema: Value, example: impl Into<Value>, text: &str) -> Self {
         let example = example.into();
         self.parameter(json!({
@@ -180,7 +185,7 @@ impl Route<'_> {
         self
     }
 
-    /// The request has a body of JSON, such as `example`.
+    /// Declares a JSON request body, with an `example`.
     pub fn takes<T: JsonSchema + serde::Serialize>(self, example: T) -> Self {
         let content =
             json!({ "application/json": { "schema": self.requests.subschema_for::<T>(), "example": example } });
@@ -188,7 +193,7 @@ impl Route<'_> {
         self.fails(&[408, 413])
     }
 
-    /// The request has a body of any bytes, such as `example`.
+    /// Declares a binary request body, with an `example`.
     pub fn takes_bytes(self, example: &str, text: &str) -> Self {
         let schema = json!({ "type": "string", "format": "binary" });
         let content = json!({ "application/octet-stream": { "schema": schema, "example": example } });
@@ -196,33 +201,35 @@ impl Route<'_> {
         self.fails(&[408, 413])
     }
 
-    /// The request has a JSON object in each line of its body, as `example` has.
+    /// Declares a request body with one JSON object per line, with an `example`.
     pub fn takes_lines(self, example: &str, text: &str) -> Self {
         let content = json!({ crate::api::batch::MEDIA_TYPE: { "schema": { "type": "string" }, "example": example } });
         self.operation["requestBody"] = json!({ "required": true, "description": text, "content": content });
         self.fails(&[408, 413])
     }
 
-    /// An answer with JSON.
+    /// Declares a JSON response of type `T`.
     pub fn answers<T: JsonSchema>(self, status: u16, text: &str) -> Self {
         let content = json!({ "application/json": { "schema": self.answers.subschema_for::<T>() } });
         self.response(status, json!({ "description": text, "content": content }))
     }
 
-    /// An answer whose body is none of our JSON types. Generated clients drop a body that has no schema.
+    /// Declares a response whose body is not one of the API's JSON types. It still gets a schema, since generated
+    /// clients drop a body without one.
     pub fn sends(self, status: u16, media_type: &str, text: &str) -> Self {
         let string = json!({ "schema": { "type": "string" } });
         let content = match media_type {
             "application/json" => json!({ media_type: { "schema": { "type": "object" } } }),
             "application/octet-stream" => json!({ media_type: { "schema": { "type": "string", "format": "binary" } } }),
             _ if media_type.starts_with("text/") => json!({ media_type: string }),
-            // A generator that knows none of the media types takes the status for an error.
+            // Add `text/plain`, because a generator that knows none of a response's media types treats its status as an
+            // error.
             _ => json!({ media_type: string, "text/plain": string }),
         };
         self.response(status, json!({ "description": text, "content": content }))
     }
 
-    /// An answer without a body.
+    /// Declares a response without a body.
     pub fn ends(self, status: u16, text: &str) -> Self {
         self.response(status, json!({ "description": text }))
     }
@@ -232,7 +239,7 @@ impl Route<'_> {
         self
     }
 
-    /// The answer with this status may have a header.
+    /// Declares an optional header on the response with this status.
     pub fn header(self, status: u16, name: &str, text: &str) -> Self {
         let header = json!({ "description": text, "schema": { "type": "string" } });
         self.operation["responses"][status.to_string()]["headers"][name] = header;

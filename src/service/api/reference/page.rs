@@ -1,4 +1,4 @@
-//! Writes the routes for administrators as a Markdown snapshot, from the OpenAPI description alone.
+//! Renders the administrative routes of the OpenAPI description as a Markdown page.
 
 use std::collections::BTreeSet;
 
@@ -22,8 +22,9 @@ Later releases may add fields to an answer.
 struct Page<'a> {
     schemas: &'a Value,
     text: String,
-    /// The schemas that the page links to. Each stands below the first route that uses it.
+    /// The schemas that the page links to. Each is rendered below the first route that uses it.
     linked: BTreeSet<&'a str>,
+    /// The linked schemas that have not been rendered yet.
     unwritten: Vec<&'a str>,
 }
 
@@ -54,7 +55,7 @@ impl<'a> Page<'a> {
         let parameters = list(&operation["parameters"]).iter().map(parameter).collect();
         self.table(["parameter", "type", "meaning"], parameters);
         self.request_body(&operation["requestBody"]);
-        // Errors that all routes share are references.
+        // Skip the errors that all routes share, which appear as references.
         let own = entries(&operation["responses"]).filter(|(_, response)| response["$ref"].is_null());
         let answer = |(status, response): (&String, &'a Value)| {
             [status.clone(), self.body(&response["content"]), text(&response["description"]).into()]
@@ -99,7 +100,7 @@ impl<'a> Page<'a> {
     }
 
     fn fields(&mut self, object: &'a Value) {
-        // Only this list has the fields in the order of their type.
+        // Sort by position in `required`, the only list that preserves the declaration order of the fields.
         let place = |field: &str| list(&object["required"]).iter().position(|other| other == field);
         let mut fields: Vec<_> = entries(&object["properties"]).filter(|(_, field)| field["const"].is_null()).collect();
         fields.sort_by_key(|(field, _)| place(field).unwrap_or(usize::MAX));
@@ -110,7 +111,7 @@ impl<'a> Page<'a> {
         self.table(["field", "type", "meaning"], rows);
     }
 
-    /// The type of a value in words.
+    /// Describes the type of `schema` in words, with a link if it is a named schema.
     fn kind(&mut self, schema: &'a Value) -> String {
         if let Some(name) = schema["$ref"].as_str().and_then(|path| path.rsplit('/').next()) {
             self.unwritten.extend(self.linked.insert(name).then_some(name));
@@ -150,7 +151,7 @@ fn name(name: &str, is_required: bool) -> String {
     format!("`{name}`{}", if is_required { "" } else { " (optional)" })
 }
 
-/// Panics without a text, so that no field is left without its meaning.
+/// Returns `value` as a string. Panics if it is missing, so that no field goes undocumented.
 fn text(value: &Value) -> &str {
     value.as_str().expect("each part of the description has its text")
 }

@@ -1,4 +1,4 @@
-//! The routes of a node's HTTP address. `tests/cluster/openapi.rs` compares them with those that a node serves.
+//! Describes the routes of the HTTP API. `tests/cluster/openapi.rs` compares them with the routes that a node serves.
 
 use serde_json::{Value, json};
 
@@ -27,7 +27,7 @@ use crate::api::{
     watch::Watch,
 };
 
-/// The group of routes that `docs/api.md` explains.
+/// The name of the route group that `docs/api.md` documents, and that the admin API page therefore omits.
 pub(super) const KEYS: &str = "Keys";
 
 const BYTES: &str = "application/octet-stream";
@@ -63,7 +63,8 @@ fn key() -> Value {
     json!({ "type": "string", "minLength": 1 })
 }
 
-/// It has no default. Generated clients would send `false`, which contradicts a cut, or the token of a list.
+/// Returns the schema of a boolean parameter. It declares no default, because generated clients would then send
+/// `false`, which conflicts with a `cut`, or with the token of a watch that lists keys.
 fn flag() -> Value {
     json!({ "type": "boolean" })
 }
@@ -72,7 +73,7 @@ fn count(maximum: u64, default: u64) -> Value {
     json!({ "type": "integer", "minimum": 1, "maximum": maximum, "default": default })
 }
 
-/// The parts that requests for one key share.
+/// Parameters and responses that the single-key routes share.
 impl Route<'_> {
     fn key_in_path(self) -> Self {
         self.required("path", "key", key(), "greeting", "The key, percent-encoded. It may have any bytes.").optional(

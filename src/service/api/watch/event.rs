@@ -1,4 +1,4 @@
-//! The events of a watch, and their form as server-sent events.
+//! Watch events, and their encoding as server-sent events.
 
 use std::borrow::Cow;
 
@@ -6,24 +6,25 @@ use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// Bytes of one event that a [`Parser`] takes. Escapes and base64 make a value up to eight times as long.
+/// The maximum size of one event that a [`Parser`] accepts. Escapes and base64 can make a value up to eight times
+/// longer.
 const EVENT_BYTES_MAX: usize = 1 << 30;
 
-/// An event of a watch. An empty `end` is the end of all keys.
+/// An event of a watch. An empty `end` means that a range has no upper bound.
 #[derive(Clone, Debug, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "kebab-case")]
 pub enum Event {
-    /// A key got a value or another TTL, or the list has found it.
+    /// A key was written or its TTL changed, or the initial list has found the key.
     Put {
         /// The key.
         key: Bytes,
-        /// Its value.
+        /// The key's value.
         value: Bytes,
         /// The version of the value.
         version: u64,
-        /// The milliseconds that the key had left at this event, if it has a TTL.
+        /// The key's remaining TTL in milliseconds at the time of the event, if it has one.
         ttl_ms: Option<u64>,
-        /// Whether it is a row of the list.
+        /// Whether the event is part of the initial list, rather than a change.
         listed: bool,
     },
     /// A client has removed a key.
@@ -31,39 +32,39 @@ pub enum Event {
         /// The key.
         key: Bytes,
     },
-    /// The TTL of a key is over.
+    /// A key was removed because its TTL expired.
     Expire {
         /// The key.
         key: Bytes,
     },
-    /// All keys of a range are gone.
+    /// All keys in a range were deleted.
     DeleteRange {
-        /// The first key.
+        /// The first key of the range.
         start: Bytes,
-        /// The first key beyond.
+        /// The exclusive end of the range.
         end: Bytes,
     },
-    /// The list is complete.
+    /// The initial list is complete.
     Listed,
-    /// Nothing has happened; the token may have advanced.
+    /// A keep-alive without any change. The resume token may have advanced.
     Position,
-    /// Changes of these keys are lost, so the watcher must drop what it knows of them.
+    /// Changes in this range were lost, so the watcher must discard what it has cached for the range.
     ReadAgain {
-        /// The first key.
+        /// The first key of the range.
         start: Bytes,
-        /// The first key beyond.
+        /// The exclusive end of the range.
         end: Bytes,
     },
-    /// The stream ends.
+    /// The node is closing the stream.
     Error {
-        /// The kind of reason.
+        /// The machine-readable reason.
         code: Code,
-        /// The reason in words.
+        /// The error message.
         error: String,
     },
 }
 
-/// The reason why a node ends a watch. After all but `forbidden` the watcher resumes.
+/// The reason why a node closes a watch. The watcher should resume after any code except `forbidden`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
@@ -73,7 +74,7 @@ pub enum Code {
     Slow,
     /// The user may no longer read these keys.
     Forbidden,
-    /// The node shuts down.
+    /// The node is shutting down.
     Stopping,
     /// The node cannot reach a shard.
     #[serde(other)]
@@ -92,48 +93,48 @@ pub struct Data<'a> {
     /// The value of `put`. It is left out if it is not UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub value: Option<Cow<'a, str>>,
-    /// The version of that value, in decimal digits as `/txn` takes it.
+    /// The version of the key in a `put`, as a decimal string that `/txn` accepts.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
-    /// The milliseconds that the key had left at this event, if it has a TTL.
+    /// The key's remaining TTL in milliseconds at the time of the event, if it has one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ttl_ms: Option<u64>,
-    /// True for a row of the list.
+    /// True if the event is part of the initial list.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub listed: Option<bool>,
     /// The first key of `delete-range` and `read-again`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub start: Option<Cow<'a, str>>,
-    /// The first key beyond their range; empty for the end of all keys.
+    /// The exclusive end of `delete-range` and `read-again`; empty if the range has no upper bound.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub end: Option<Cow<'a, str>>,
     /// The key in base64, if it is not UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key_base64: Option<String>,
-    /// The value, likewise.
+    /// The value in base64, if it is not UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub value_base64: Option<String>,
-    /// The start, likewise.
+    /// The start in base64, if it is not UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub start_base64: Option<String>,
-    /// The end, likewise.
+    /// The end in base64, if it is not UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub end_base64: Option<String>,
-    /// The reason of `error`.
+    /// The message of an `error` event.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<Cow<'a, str>>,
-    /// The kind of that reason.
+    /// The machine-readable reason of an `error` event.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub code: Option<Code>,
 }
 
 impl Event {
-    /// Its name in the line `event`.
+    /// Returns the event's name, as sent in the `event` line.
     pub fn name(&self) -> &'static str {
         self.into()
     }
 
-    /// The JSON of its line `data`.
+    /// Returns the payload that is sent as JSON in the `data` line.
     pub fn data(&self) -> Data<'_> {
         let mut data = Data::default();
         match self {
@@ -161,7 +162,7 @@ impl Event {
         data
     }
 
-    /// Its lines `event` and `data`. The line `id` or `step`, and an empty one, follow them.
+    /// Encodes the `event` and `data` lines. The caller must append an `id` or `step` line, and an empty line.
     pub fn lines(&self) -> Vec<u8> {
         let mut lines = Vec::with_capacity(128);
         for text in ["event: ", self.name(), "\ndata: "] {
@@ -199,6 +200,7 @@ impl Event {
     }
 }
 
+/// Returns `bytes` as lossy text, and also in base64 if they are not UTF-8.
 fn shown(bytes: &[u8]) -> (Option<Cow<'_, str>>, Option<String>) {
     match str::from_utf8(bytes) {
         Ok(text) => (Some(text.into()), None),
@@ -206,6 +208,7 @@ fn shown(bytes: &[u8]) -> (Option<Cow<'_, str>>, Option<String>) {
     }
 }
 
+/// Recovers the exact bytes of a field, preferring its base64 form.
 fn exact(text: Option<Cow<'_, str>>, base64: Option<String>) -> Option<Bytes> {
     match base64 {
         Some(base64) => BASE64_STANDARD.decode(base64).ok().map(Bytes::from),
@@ -213,36 +216,36 @@ fn exact(text: Option<Cow<'_, str>>, base64: Option<String>) -> Option<Bytes> {
     }
 }
 
-/// An event with its place in the stream.
+/// An event, together with its position in the stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Message {
     /// The event.
     pub event: Event,
-    /// The token that resumes the watch behind it: the line `token` if there is one, or else `id`.
+    /// The token that resumes the watch after this event: the `token` line if there is one, and otherwise `id`.
     pub id: Option<String>,
-    /// In place of a long token, its difference from the one before.
+    /// The difference from the previous token, which is sent instead of a long token.
     pub step: Option<String>,
 }
 
-/// Reads the messages in the body of a watch, which may arrive in any pieces.
+/// An incremental parser for the response body of a watch, which may arrive in arbitrary chunks.
 #[derive(Debug, Default)]
 pub struct Parser {
     buffer: Vec<u8>,
-    /// The bytes of the buffer that were returned as messages.
+    /// The number of bytes at the start of the buffer that were already returned as messages.
     taken: usize,
-    /// No message ends before this place.
+    /// The buffer offset at which the search for the end of the next message resumes.
     searched: usize,
 }
 
 impl Parser {
-    /// Adds the next bytes of the body.
+    /// Appends the next chunk of the body.
     pub fn push(&mut self, bytes: &[u8]) {
         self.buffer.drain(..self.taken);
         self.searched -= std::mem::take(&mut self.taken);
         self.buffer.extend_from_slice(bytes);
     }
 
-    /// The next message, if all its bytes are there. After an error the stream is of no use.
+    /// Returns the next message, or `None` if it is not complete yet. After an error, the stream must be discarded.
     pub fn next_message(&mut self) -> Result<Option<Message>, String> {
         let Some(found) = self.buffer[self.searched..].windows(2).position(|pair| pair == b"\n\n") else {
             self.searched = self.buffer.len().saturating_sub(1).max(self.taken);

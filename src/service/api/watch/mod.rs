@@ -1,7 +1,7 @@
-//! Watches: the request, its server-sent events, and the token from which a watch resumes.
+//! The watch API: the request, its server-sent events, and the token from which a watch resumes.
 //!
-//! A reader gives the bytes of the answer to a [`Parser`], and each [`Message`] to a [`Position`]. When the stream
-//! breaks, the token of that position resumes it without a gap and without a duplicate.
+//! A client feeds the response bytes to a [`Parser`], and applies each [`Message`] to a [`Position`]. If the stream
+//! breaks, that position's token resumes it without gaps or duplicates.
 
 mod event;
 mod range_map;
@@ -14,19 +14,19 @@ pub use token::{BadToken, Position, Token};
 #[cfg(feature = "server")]
 pub(crate) use token::{seal, unseal};
 
-/// The keys to watch, and where to begin. It names a key, a prefix or a range; without any it names all keys, or
-/// those of its token.
+/// The keys to watch, and where to begin. The request specifies a key, a prefix or a range. Without any of these it
+/// watches all keys, or those of its token.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct Watch {
-    /// One key.
+    /// A single key to watch.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
-    /// One key, in base64.
+    /// The single key in base64.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key_base64: Option<String>,
-    /// The keys that begin with this.
+    /// The prefix of the keys to watch.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub prefix: Option<String>,
     /// The prefix in base64.
@@ -38,16 +38,16 @@ pub struct Watch {
     /// The first key in base64.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub start_base64: Option<String>,
-    /// The first key beyond the range; empty for the end of all keys.
+    /// The exclusive end of the range; empty if the range has no upper bound.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub end: Option<String>,
     /// The end in base64.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub end_base64: Option<String>,
-    /// Whether the keys that are there come first. A token remembers this.
+    /// Whether to send the existing keys before any changes. A token remembers this choice.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub list: Option<bool>,
-    /// The `id` of the last event that has arrived. The watch goes on behind it.
+    /// The `id` of the last event that was received. The watch resumes after that event.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
 }

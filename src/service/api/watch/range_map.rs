@@ -1,25 +1,25 @@
-//! A value for each key, stored by ranges.
+//! A map from key ranges to values.
 
 use std::{
     collections::BTreeMap,
     ops::Bound::{Excluded, Included, Unbounded},
 };
 
-/// Maps all keys to values, at first to the default. Neighbours with equal values are one range. A range is its first
-/// key and the first key beyond it, which is empty for the end of all keys.
+/// Maps every key to a value, initially the default. Adjacent ranges with equal values are merged. Ranges are
+/// half-open, and an empty end means unbounded.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RangeMap<V> {
-    /// The keys at which the value changes.
+    /// The keys at which the value changes, each with the value from that key on.
     boundaries: BTreeMap<Vec<u8>, V>,
 }
 
 impl<V: Copy + Default + PartialEq> RangeMap<V> {
-    /// The value of `key`.
+    /// Returns the value of `key`.
     pub fn get(&self, key: &[u8]) -> V {
         self.last_up_to(Included(key))
     }
 
-    /// Gives `value` to the keys of a range, which must not be empty.
+    /// Assigns `value` to all keys in `[start, end)`. The range must not be empty.
     pub fn set(&mut self, start: &[u8], end: &[u8], value: V) {
         assert!(end.is_empty() || start < end, "the range is empty");
         let behind = (!end.is_empty()).then(|| self.get(end));
@@ -33,7 +33,7 @@ impl<V: Copy + Default + PartialEq> RangeMap<V> {
         }
     }
 
-    /// The parts of a range with their values, ascending. The range must not be empty.
+    /// Iterates over the subranges of `[start, end)` and their values, in ascending order. The range must not be empty.
     pub fn within<'a>(&'a self, start: &'a [u8], end: &'a [u8]) -> impl Iterator<Item = (&'a [u8], &'a [u8], V)> {
         let mut boundaries = self.inner_boundaries(start, end);
         let mut next = Some((start, self.get(start)));
@@ -44,7 +44,7 @@ impl<V: Copy + Default + PartialEq> RangeMap<V> {
         })
     }
 
-    /// The number of keys at which the value changes.
+    /// Returns the number of keys at which the value changes.
     pub fn boundaries(&self) -> usize {
         self.boundaries.len()
     }

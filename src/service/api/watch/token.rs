@@ -1,7 +1,7 @@
-//! Tokens: how far a watcher has got in each part of its range.
+//! Resume tokens, which record the revision that a watcher has reached in each part of its range.
 //!
-//! A short token is the `id` of each event. A long one would outweigh the events, so they carry a `step` instead: the
-//! parts that have changed since the event before.
+//! A short token is sent as the `id` of each event. A long token would be larger than the events, so these carry a
+//! `step` instead: only the spans that changed since the previous event.
 
 use base64::{Engine as _, prelude::BASE64_URL_SAFE_NO_PAD};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -9,57 +9,59 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use super::{Message, RangeMap};
 use crate::threshold::{Threshold, threshold};
 
-/// The first byte of tokens and steps.
+/// The format version, which is the first byte of every token and step.
 const FORMAT: u8 = 1;
 
-/// A token with more spans is long.
+/// The maximum number of spans in a token that is sent in full with each event.
 const SHORT_SPANS_MAX: Threshold<usize> = threshold!("short-token-spans", 16);
 
-/// A token is also long if the boundaries inside its range have more bytes.
+/// The maximum total size, in bytes, of the inner span boundaries of a token that is sent in full with each event.
 const SHORT_BYTES_MAX: Threshold<usize> = threshold!("short-token-bytes", 1024);
 
-/// The reason why a text is no token.
+/// The reason why a watch token cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadToken {
-    /// Its checksum or its content is wrong.
+    /// The token's checksum or content is invalid.
     #[error("the token is cut off or altered; the whole id of an event is valid")]
     Damaged,
-    /// It has a format that this build does not know.
+    /// The token has a newer format than this build supports.
     #[error("the token was made by a newer build")]
     Newer,
-    /// It is beyond [`Token::SPANS_MAX`].
+    /// The token has more than [`Token::SPANS_MAX`] spans.
     #[error("the token has more than {} spans", Token::SPANS_MAX)]
     TooLong,
 }
 
-/// The content of a token.
+/// A decoded watch token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Token {
-    /// Names the cluster, and the run of the node that has issued the token. Readers pass it on unchanged.
+    /// Identifies the cluster, and the incarnation of the node that issued the token. Clients treat it as opaque.
     pub cluster: u64,
     /// The first watched key.
     pub start: Vec<u8>,
-    /// The first key beyond; empty for the end of all keys.
+    /// The exclusive end of the watched range; empty if the range has no upper bound.
     pub end: Vec<u8>,
-    /// Whether the watch began with a list.
+    /// Whether the watch began by listing the existing keys.
     pub lists: bool,
-    /// Whether the event `listed` is still to come.
+    /// Whether the initial list is still in progress, so that the `listed` event is yet to come.
     pub is_listing: bool,
-    /// The revision up to which the changes of a key are delivered; `None` if the key is still to be listed.
+    /// For each key, the revision up to which its changes have been delivered, or `None` if it has yet to be listed.
     pub spans: RangeMap<Option<u64>>,
 }
 
+/// The serialized form of a [`Token`].
 #[derive(Serialize, Deserialize)]
 struct Encoded<'a> {
     cluster: u64,
     lists: bool,
     is_listing: bool,
     start: &'a [u8],
-    /// The end and the revision of each span. Each begins where the one before it ends.
+    /// The end key and revision of each span. Each span starts where the previous one ends.
     #[serde(borrow, deserialize_with = "bounded")]
     spans: Vec<(&'a [u8], Option<u64>)>,
 }
 
+/// The difference between two consecutive tokens: the start, end and new revision of each changed span.
 #[derive(Serialize, Deserialize)]
 struct Step {
     is_listing: bool,
@@ -67,10 +69,10 @@ struct Step {
 }
 
 impl Token {
-    /// Spans in a token that is read.
+    /// The maximum number of spans that [`Token::decode`] accepts.
     pub const SPANS_MAX: usize = 1 << 16;
 
-    /// Reads the `id` of an event.
+    /// Decodes a token from the `id` of an event.
     pub fn decode(text: &str) -> Result<Token, BadToken> {
         let bytes = unseal(FORMAT, text)?;
         let Encoded { cluster, lists, is_listing, start, spans: parts } = match postcard::take_from_bytes(&bytes) {
@@ -94,21 +96,21 @@ impl Token {
         Ok(Token { cluster, start: start.to_vec(), end: from.to_vec(), lists, is_listing, spans })
     }
 
-    /// The `id` of an event.
+    /// Encodes the token for use as the `id` of an event.
     pub fn encode(&self) -> String {
         let Token { cluster, lists, is_listing, .. } = *self;
         let spans = self.spans.within(&self.start, &self.end).map(|(_, end, revision)| (end, revision)).collect();
         seal(FORMAT, &Encoded { cluster, lists, is_listing, start: &self.start, spans })
     }
 
-    /// Whether each event has the whole token as its `id`.
+    /// Returns whether the token is small enough to be sent in full as the `id` of each event.
     pub fn is_short(&self) -> bool {
         let inner = || self.spans.within(&self.start, &self.end).skip(1);
         inner().nth(SHORT_SPANS_MAX.get() - 1).is_none()
             && inner().map(|(start, ..)| start.len()).sum::<usize>() <= SHORT_BYTES_MAX.get()
     }
 
-    /// The `step` that leads to this token from one that differs only within the ranges `changed`.
+    /// Encodes the `step` that produces this token from one that differs only within the `changed` ranges.
     pub fn step<'a>(&'a self, changed: impl Iterator<Item = (&'a [u8], &'a [u8])>) -> String {
         let spans = changed.flat_map(|(start, end)| self.spans.within(start, end));
         let spans = spans.map(|(start, end, revision)| (start.to_vec(), end.to_vec(), revision)).collect();
@@ -128,17 +130,17 @@ impl Token {
     }
 }
 
-/// A reader's place in a watch. The default is that of a reader which has heard nothing yet.
+/// A client's position in a watch. The default position is that of a client which has received no message yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Position(Option<Token>);
 
 impl Position {
-    /// The place that a token names.
+    /// Creates the position that `token` encodes.
     pub fn from_token(token: &str) -> Result<Position, BadToken> {
         Ok(Position(Some(Token::decode(token)?)))
     }
 
-    /// Moves behind `message`. It must get all messages of a stream, in their order.
+    /// Advances past `message`. All messages of a stream must be applied, in order.
     pub fn apply(&mut self, message: &Message) -> Result<(), BadToken> {
         match (&message.id, &message.step) {
             (Some(id), _) => *self = Position::from_token(id)?,
@@ -148,18 +150,18 @@ impl Position {
         Ok(())
     }
 
-    /// The token that resumes the watch here. The first message of a stream gives one.
+    /// Returns the token that resumes the watch at this position, or `None` before the first message.
     pub fn token(&self) -> Option<String> {
         self.0.as_ref().map(Token::encode)
     }
 
-    /// The content of that token.
+    /// Returns the decoded token of this position, or `None` before the first message.
     pub fn content(&self) -> Option<&Token> {
         self.0.as_ref()
     }
 }
 
-/// The text of `content`, between its format and a checksum.
+/// Encodes the `format` byte, the serialized `content` and a CRC-32 as URL-safe base64.
 pub(crate) fn seal(format: u8, content: &impl Serialize) -> String {
     let mut bytes = Vec::with_capacity(96);
     bytes.push(format);
@@ -168,7 +170,7 @@ pub(crate) fn seal(format: u8, content: &impl Serialize) -> String {
     BASE64_URL_SAFE_NO_PAD.encode(bytes)
 }
 
-/// The content of a text that [`seal`] has made with this format.
+/// Decodes a text from [`seal`], verifies its checksum and format, and returns the serialized content.
 pub(crate) fn unseal(format: u8, text: &str) -> Result<Vec<u8>, BadToken> {
     let bytes = BASE64_URL_SAFE_NO_PAD.decode(text).map_err(|_| BadToken::Damaged)?;
     let (sealed, _) = (bytes.split_last_chunk())
@@ -185,7 +187,7 @@ fn decode_owned<T: DeserializeOwned>(text: &str) -> Result<T, BadToken> {
     postcard::from_bytes(&unseal(FORMAT, text)?).map_err(|_| BadToken::Damaged)
 }
 
-/// Reads the spans of a token. Two bytes make a span of thirty-two, so their number is checked first.
+/// Deserializes the spans of a token, and caps their count while doing so: a 2-byte span takes 32 bytes in memory.
 fn bounded<'de, D: serde::Deserializer<'de>, T: Deserialize<'de>>(reader: D) -> Result<Vec<T>, D::Error> {
     struct Spans<T>(Vec<T>);
 
