@@ -1,7 +1,8 @@
-//! The v3 API of etcd, as a layer on the transactions of MatrixKV. Raft, shards and engine know nothing of it.
+//! The v3 API of etcd, implemented as a layer on top of MatrixKV's transactions. Raft, the shards and the storage
+//! engine are unaware of it.
 //!
-//! etcd has one revision for all keys. A keyspace keeps one in ordinary [`rows`]: a log of events, a head with the last
-//! revision, and a current row for each key. Each folder imports only those before it:
+//! etcd has one revision counter for all keys. Each keyspace emulates it with ordinary [`rows`]: a log of events, a
+//! head with the latest revision, and a current row for each key. Each module imports only the modules listed above it:
 //!
 //! | | |
 //! |---|---|

@@ -1,8 +1,9 @@
-//! The responses that the client of a connection has not read. They hold memory that others need, and under HTTP/2's
-//! flow control no timeout of TCP notices a client that has stopped. Only closing the connection frees them.
+//! Tracks the responses that the client of a connection has not read yet. They hold memory that other clients need, and
+//! because of HTTP/2 flow control, no TCP timeout detects a client that has stopped reading. Only closing the
+//! connection frees the memory.
 //!
-//! So the reads of one connection get only a share of that memory, and a client that freezes holds up only itself. If
-//! several together use it up, they are closed within seconds.
+//! The reads of one connection therefore get only a share of the response memory, so that a frozen client blocks only
+//! itself. If several frozen clients exhaust the memory together, their connections are closed within seconds.
 
 use std::{
     collections::BTreeMap,
@@ -19,23 +20,25 @@ use crate::{
     mvcc::Shared,
 };
 
-/// The time for a client to read a response, as on the other ports.
+/// The time within which a client must read a response. The other ports use the same timeout.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// The same while calls wait for memory.
+/// The time within which a client must read a response while other calls are waiting for memory.
 const PATIENCE_IN_NEED: Duration = Duration::from_secs(3);
 const CHECK_EVERY: Duration = Duration::from_secs(1);
-/// The share of a connection is the memory for answers divided by this.
+/// One connection may use the memory for responses divided by this number.
 const SHARES: usize = 4;
 
+/// The unread responses of one connection, and the connection's share of the response memory.
 pub(crate) struct Backlog {
-    /// When each response was made, by ascending numbers.
+    /// The creation time of each unread response, keyed by an ascending sequence number.
     unread: Mutex<BTreeMap<u64, Instant>>,
     has_some: Notify,
-    /// One for each byte of the connection's share.
+    /// The connection's share of the response memory. One permit is one byte.
     share: Arc<Semaphore>,
     share_bytes: u32,
 }
 
+/// Removes a response from the backlog when it is dropped.
 struct Unread(Arc<Backlog>, u64);
 
 impl Drop for Unread {
@@ -51,12 +54,14 @@ impl Backlog {
         Backlog { unread: Mutex::default(), has_some: Notify::new(), share, share_bytes }
     }
 
-    /// Room for the answer to a read, if no other one waits for it. An answer that exceeds the share takes all of it.
+    /// Reserves part of the connection's share for a read response, unless that would have to wait. A response larger
+    /// than the share takes all of it.
     pub fn try_room(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
         self.share.clone().try_acquire_many_owned(self.permits(bytes)).ok()
     }
 
-    /// Waits until the client has read enough for that room.
+    /// Reserves part of the connection's share for a read response, waiting until the client has read enough earlier
+    /// responses.
     pub async fn room(&self, bytes: usize) -> OwnedSemaphorePermit {
         self.share.clone().acquire_many_owned(self.permits(bytes)).await.expect("it is never closed")
     }
@@ -69,7 +74,7 @@ impl Backlog {
         self.unread.lock().expect("no holder panics")
     }
 
-    /// `response`, which counts here until it is written.
+    /// Wraps `response` so that it counts as unread until it has been written to the connection.
     pub fn track(self: &Arc<Self>, response: Bytes, now: Instant) -> Bytes {
         let mut unread = self.lock();
         let number = unread.last_key_value().map_or(0, |(last, _)| last + 1);
@@ -78,7 +83,7 @@ impl Backlog {
         holding(response, Box::new(Unread(self.clone(), number)))
     }
 
-    /// Resolves when the connection must be closed.
+    /// Resolves when a response has been unread for too long, so that the connection must be closed.
     pub async fn overdue(&self, shared: &Shared) {
         loop {
             if self.lock().is_empty() {

@@ -1,4 +1,4 @@
-//! A small gRPC client, for the import from an etcd and for tests. It has no timeouts and retries nothing.
+//! A small gRPC client, used by tests and to import data from an etcd cluster. It has no timeouts and never retries.
 
 use std::fmt::Display;
 
@@ -20,18 +20,18 @@ use crate::format::{
     grpc::{self, Body, Socket, Spawner},
 };
 
-/// One HTTP/2 connection. Its clones share it.
+/// An HTTP/2 connection to an etcd server. Clones share the connection.
 #[derive(Clone)]
 pub struct Connection {
     sender: SendRequest<Body>,
     address: String,
-    /// The token that `Authenticate` has returned.
+    /// The auth token returned by `Authenticate`, which is sent with each call.
     pub token: Option<HeaderValue>,
-    /// Further headers of each call.
+    /// Additional headers to send with each call.
     pub metadata: HeaderMap,
 }
 
-/// The sending half of a streaming call. Dropping it ends the requests.
+/// The sending half of a streaming call. Dropping it closes the request stream.
 pub struct Requests(mpsc::UnboundedSender<Bytes>);
 
 /// The receiving half of a call.
@@ -40,18 +40,20 @@ pub struct Responses {
     buffer: BytesMut,
 }
 
-/// The connection has failed, so a write may have happened. A server uses this code only for locks and elections.
+/// Returns the status for a failed connection, after which a write may have been applied. Servers use the same code,
+/// `UNKNOWN`, only for locks and elections.
 fn broken(why: impl Display) -> Status {
     Status::new(Code::UNKNOWN, format!("the connection has failed: {why}"))
 }
 
 impl Connection {
-    /// Speaks gRPC on `socket`, which leads to `address` (`host:port`).
+    /// Opens a gRPC connection over `socket`, which must be connected to `address` (`host:port`).
     pub async fn open(socket: Box<dyn Socket>, address: &str, spawner: Spawner) -> Result<Connection, Status> {
         Connection::with_window(socket, address, spawner, None).await
     }
 
-    /// As [`Self::open`]. The server can send at most `window` bytes of a call ahead of its reader.
+    /// Opens a gRPC connection like [`Self::open`], with a flow control `window`. The server can send at most that many
+    /// unread bytes per call.
     pub async fn with_window(
         socket: Box<dyn Socket>,
         address: &str,
@@ -61,31 +63,33 @@ impl Connection {
         let mut builder = Builder::new(spawner.clone());
         let handshake = builder.initial_stream_window_size(window).handshake(TokioIo::new(socket));
         let (sender, driver) = handshake.await.map_err(broken)?;
-        // Each call learns of a failure by itself.
+        // Ignore the connection's result: each call gets its own error if the connection fails.
         spawner.execute(async move { drop(driver.await) });
         Ok(Connection { sender, address: address.to_owned(), token: None, metadata: HeaderMap::new() })
     }
 
-    /// Whether no further call can succeed.
+    /// Returns whether the connection is closed, so that no further call can succeed.
     pub fn is_closed(&self) -> bool {
         self.sender.is_closed()
     }
 
-    /// Calls a method such as `KV/Range`, or `v3lockpb.Lock/Lock` with its package.
+    /// Calls a unary method such as `KV/Range`. A method outside `etcdserverpb` needs its package, as in
+    /// `v3lockpb.Lock/Lock`.
     pub async fn call<R: Message + Default>(&self, method: &str, request: &impl Message) -> Result<R, Status> {
         let mut responses = self.responses(method, request).await?;
         let response = responses.next().await?.ok_or_else(|| broken("the call has no response"))?;
-        // The status comes last.
+        // Read to the end of the stream, because the status is in the trailers.
         responses.next::<R>().await?;
         Ok(response)
     }
 
-    /// Begins a call with one request and any number of responses.
+    /// Starts a call with one request and a stream of responses.
     pub async fn responses(&self, method: &str, request: &impl Message) -> Result<Responses, Status> {
         self.send(method, Full::new(grpc::frame(request)).boxed_unsync()).await
     }
 
-    /// Begins a streaming call such as `Watch/Watch`. It needs a first request, since etcd sends nothing before one.
+    /// Starts a bidirectional streaming call such as `Watch/Watch`. A first request is required, because etcd sends
+    /// nothing until it has received one.
     pub async fn stream(&self, method: &str, first: &impl Message) -> Result<(Requests, Responses), Status> {
         let (sender, mut receiver) = mpsc::unbounded_channel();
         let requests = Requests(sender);
@@ -114,14 +118,15 @@ impl Connection {
 }
 
 impl Requests {
-    /// Queues a request. If the call has ended, its responses say why.
+    /// Queues a request. If the call has already ended, the request is dropped and the response stream reports the
+    /// reason.
     pub fn send(&self, request: &impl Message) {
         let _ = self.0.send(grpc::frame(request));
     }
 }
 
 impl Responses {
-    /// The next response; `None` if the call has ended well. Nothing is lost if the future is dropped.
+    /// Returns the next response, or `None` if the call has ended successfully. This method is cancel-safe.
     pub async fn next<R: Message + Default>(&mut self) -> Result<Option<R>, Status> {
         loop {
             if let Some(message) = grpc::take_message(&mut self.buffer, i32::MAX as usize)? {

@@ -1,8 +1,9 @@
-//! The services Lock and Election. A lock is an election without values.
+//! etcd's Lock and Election services. A lock is an election without values.
 //!
-//! Each candidate has the key `NAME/LEASE`, with the lease in hexadecimal digits, and the oldest key leads. Those are the
-//! keys of the recipes in etcd's Go client, so both exclude each other. All state is in the keyspace, so a candidate whose
-//! call fails keeps its place if it calls any node again with the same lease.
+//! Each candidate has the key `NAME/LEASE`, with the lease id in hexadecimal, and the candidate with the oldest key is
+//! the leader. The recipes in etcd's Go client use the same keys, so their locks and these exclude each other. All
+//! state is in the keyspace, so a candidate whose call fails keeps its place in the queue if it retries on any node
+//! with the same lease.
 //!
 //! Invariant: a call that gives up removes its key only if no call has been told, or will be told, that this key leads
 //! (test `a_second_call_that_gives_up_does_not_take_the_lock_from_the_first`).
@@ -31,12 +32,12 @@ use crate::{
     mvcc::Subscription,
 };
 
-/// Seconds of the lease that a candidate gets if it names none, as in etcd.
+/// The TTL in seconds of the lease granted to a candidate that specifies none, as in etcd.
 const DEFAULT_TTL: i64 = 60;
-/// The pause after a failed read or withdrawal.
+/// The delay before a failed read or withdrawal is retried.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// The targets and a result of a compare, the orders, and the target of a sort.
+/// etcd's enum values for compare targets, compare results, sort orders and sort targets.
 const CREATE: i32 = 1;
 const MOD: i32 = 2;
 const GREATER: i32 = 1;
@@ -44,16 +45,19 @@ const ASCEND: i32 = 1;
 const DESCEND: i32 = 2;
 const BY_CREATE: i32 = 2;
 
-/// One call of `Lock` or `Campaign`.
+/// The state of one `Lock` or `Campaign` call.
 struct Candidate {
     own: LeaderKey,
-    /// The revision at which this call has written the key. A later call with the same lease takes the key over.
+    /// The revision at which this call wrote the key. A later call with the same lease takes the key over by writing it
+    /// again.
     written: i64,
-    /// Whether no earlier call can have been told that the key leads: this call has created the key, or has seen it wait.
+    /// Whether it is certain that no earlier call was told that the key leads. That holds if this call created the key,
+    /// or saw it waiting behind another candidate.
     is_first_to_lead: bool,
 }
 
-/// Serves `Lock` or `Campaign`. It waits in a task of its own, which leaves the queue if the caller gives up.
+/// Serves `Lock` or `Campaign`. The wait runs in a separate task, so that the candidate can leave the queue after the
+/// client cancels the call.
 pub(crate) async fn campaign(
     session: Session,
     method: Method,
@@ -71,9 +75,9 @@ pub(crate) async fn campaign(
         let led = tokio::select! {
             biased;
             () = sender.closed() => Err(Status::DEADLINE_EXCEEDED),
-            // The client calls another node, and so keeps its place.
+            // Keep the key on shutdown, so that the client keeps its place when it retries on another node.
             () = session.mirror().host().stopped() => return drop(sender.send(Err(Status::STOPPED))),
-            // The caller keeps the deadline, as for any other call.
+            // The caller of this function enforces the deadline, as it does for any other call.
             ended = guard(&session, Wishes { deadline: None, ..wishes }) => ended.map(|()| 0),
             revision = session.wait_for_turn(&mut candidate) => revision,
         };
@@ -117,12 +121,13 @@ fn delete(key: &Bytes) -> RequestOp {
     RequestOp { request_delete_range: Some(delete), ..RequestOp::default() }
 }
 
-/// The keys of all candidates.
+/// Returns the key range that holds all candidates of the election `name`.
 fn queue(name: &[u8]) -> KeyRange {
     KeyRange::of_prefix(&[name, b"/"].concat())
 }
 
-/// Reads the oldest or the youngest candidate among those up to `max_create_revision`, which is zero for all.
+/// Returns an operation that reads the oldest or the newest candidate, depending on `sort_order`. Only keys created up
+/// to `max_create_revision` are considered, unless that is zero.
 fn candidate(name: &[u8], sort_order: i32, max_create_revision: i64) -> RequestOp {
     let KeyRange { start, end } = queue(name);
     let range = RangeRequest { key: start.into(), range_end: end.into(), limit: 1, ..RangeRequest::default() };
@@ -139,7 +144,7 @@ impl TxnResponse {
         self.header.as_ref().map_or(0, |header| header.revision)
     }
 
-    /// The key that its first operation has read.
+    /// Returns the first key-value pair that the transaction's first operation has read, if any.
     fn found(&self) -> Option<&KeyValue> {
         self.found_by(0)
     }
@@ -150,7 +155,7 @@ impl TxnResponse {
 }
 
 impl Session {
-    /// Answers the calls of the two services that do not wait.
+    /// Handles the non-blocking calls of the Lock and Election services: `Unlock`, `Leader`, `Proclaim` and `Resign`.
     pub async fn of_election(&self, method: Method, request: Bytes) -> Result<Bytes, Status> {
         let response = match method {
             Method::Unlock => self.run(TxnRequest::of(delete(&decode::<UnlockRequest>(request)?.key))).await?,
@@ -173,7 +178,8 @@ impl Session {
         Ok(frame(&HeaderResponse { header: self.header(response.revision()) }))
     }
 
-    /// Sends the leader of an election, and each later one or later value. A slow client gets only the latest.
+    /// Streams the current leader of an election, and then each change of the leader or its value. A slow client gets
+    /// only the latest state.
     pub async fn observe(&self, request: LockRequest, out: &Outbound) -> Result<(), Status> {
         let (listener, mut sent) = (self.mirror().subscriptions().listen(), None);
         let subscription = listener.subscribe(queue(&request.name), 0);
@@ -194,12 +200,13 @@ impl Session {
     }
 
     async fn proclaim(&self, own: &LeaderKey, value: Bytes) -> Result<TxnResponse, Status> {
-        // The revision zero would match a missing key.
+        // Compare with revision 1 at least, because a create revision of zero would match a missing key.
         let response = self.run(only_if(vec![is_created_at(&own.key, own.rev.max(1))], put(own, value))).await?;
         if response.succeeded { Ok(response) } else { Err(Status::NOT_ELECTED) }
     }
 
-    /// Writes the key of a candidate. A key that exists keeps its place.
+    /// Writes the key of a candidate, granting a lease first if it has none. An existing key keeps its place in the
+    /// queue.
     async fn enqueue(&self, LockRequest { name, mut lease, value }: LockRequest) -> Result<Candidate, Status> {
         let _in_flight = self.caller.admit("etcd_lock")?;
         if lease == 0 {
@@ -215,7 +222,8 @@ impl Session {
         Ok(Candidate { own, written: response.revision(), is_first_to_lead: response.found().is_none() })
     }
 
-    /// Gives a revision at which the candidate leads. A waiter watches only its predecessor, so a release wakes one of them.
+    /// Waits until the candidate leads, and returns a revision at which it does. Each candidate watches only its
+    /// predecessor, so a release wakes only one waiter.
     async fn wait_for_turn(&self, waiter: &mut Candidate) -> Result<i64, Status> {
         let own = waiter.own.clone();
         let listener = self.mirror().subscriptions().listen();
@@ -233,19 +241,21 @@ impl Session {
                 let is_taken_over = read.found_by(1).is_some_and(|kv| kv.mod_revision != waiter.written);
                 return if is_taken_over { self.claim(waiter).await } else { Ok(read.revision()) };
             };
-            // An earlier call may still wait too.
+            // The key does not lead yet, so no earlier call has been told that it does, though such a call may still be
+            // waiting too.
             waiter.is_first_to_lead = true;
             if of_predecessor.as_ref().is_some_and(|watched| watched.range == predecessor) {
                 probe!(Etcd, "a candidate for an etcd lock waits");
                 listener.woken().await;
             } else {
-                // It may have gone before this subscription, so it is read once more.
+                // The predecessor may have been deleted before this subscription, so read again instead of waiting.
                 of_predecessor = Some(listener.subscribe(predecessor, 1));
             }
         }
     }
 
-    /// Writes a key again that has come to lead. A later call has written it, and may still give up and remove it.
+    /// Rewrites the key of a candidate that has become the leader, after a later call has taken the key over. Otherwise
+    /// that call could still give up and delete the key.
     async fn claim(&self, candidate: &Candidate) -> Result<i64, Status> {
         let LeaderKey { key, rev, lease, .. } = &candidate.own;
         let put = PutRequest { key: key.clone(), lease: *lease, ignore_value: true, ..PutRequest::default() };
@@ -254,10 +264,11 @@ impl Session {
         if response.succeeded { Ok(response.revision()) } else { Err(Status::SESSION_EXPIRED) }
     }
 
-    /// Runs a read, after which any change in `subscriptions` rings their alarm. It waits a failover out.
+    /// Parks `subscriptions` and runs `read`, so that any later change wakes their listener. Retries while the keyspace
+    /// is unavailable, such as during a failover.
     async fn read_and_rest(&self, subscriptions: &[&Subscription], read: TxnRequest) -> Result<TxnResponse, Status> {
         loop {
-            // Before the read, so that no change falls between the two.
+            // Park before the read, so that no change between the two is missed.
             for subscription in subscriptions {
                 subscription.rest(i64::MAX);
             }
@@ -268,11 +279,12 @@ impl Session {
         }
     }
 
-    /// Removes the key of a call that has given up, unless a later call has written it. It waits an outage out.
+    /// Deletes the key of a call that has given up, unless a later call has rewritten it. Retries until an outage is
+    /// over.
     async fn withdraw(&self, Candidate { own, written, is_first_to_lead }: &Candidate) {
         let mut remove = delete(&own.key);
         if !is_first_to_lead {
-            // A holder may have repeated its call, so the key goes only while an older one exists.
+            // The current holder may have repeated its call, so delete the key only if an older candidate exists.
             let KeyRange { start, end } = queue(&own.name);
             let is_oldest =
                 Compare { result: GREATER, range_end: end.into(), ..is_created_at(&start.into(), own.rev - 1) };
@@ -281,7 +293,7 @@ impl Session {
         }
         let withdrawal = only_if(vec![is_written_at(&own.key, *written)], remove);
         probe!(Etcd, "a candidate for an etcd lock leaves the queue");
-        // The condition makes a second try harmless. A full disk and a lack of memory pass too.
+        // The condition makes retries safe. Retry on a full disk or a memory shortage too, because both are temporary.
         let may_pass = |why: Status| matches!(why.code, Code::UNAVAILABLE | Code::RESOURCE_EXHAUSTED);
         while self.run(withdrawal.clone()).await.is_err_and(may_pass) {
             self.mirror().host().sleep(PAUSE).await;

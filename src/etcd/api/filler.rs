@@ -1,6 +1,6 @@
-//! Completes the one message of a long list that has failed on its way. Go's gRPC reports a message that ends early as
-//! `Internal: unexpected EOF`, whatever trailers or reset follow, and etcd's client never retries that. After a whole
-//! message it reports the status.
+//! Pads the message of a streamed range response that has failed halfway. Go's gRPC reports a truncated message as
+//! `Internal: unexpected EOF`, whatever trailers or reset follow, and etcd's client never retries that error. After a
+//! complete message, it reports the real status.
 
 use std::task::{Poll, ready};
 
@@ -8,15 +8,17 @@ use bytes::Bytes;
 
 use crate::format::Status;
 
-/// The field `more = true`, again and again. So even a client that ignored the status would know that keys are missing.
+/// The padding: the encoded field `more = true`, repeated. Even a client that ignored the status would know that keys
+/// are missing.
 static MORE: [[u8; 2]; 8 << 10] = [[0x18, 1]; 8 << 10];
-/// The same field with an odd length.
+/// A three-byte encoding of `more = true`, for padding an odd number of bytes.
 const MORE_IN_THREE_BYTES: &[u8] = &[0x18, 0x81, 0];
 
-/// A piece of a message, a failure, or with `None` the end of the call.
+/// An item of the response stream: a chunk of the message, an error, or `None` at the end of the call.
 type Item = Option<Result<Bytes, Status>>;
 
-/// Counts the pieces of a message. Each must end where a field ends.
+/// Counts the bytes sent of one message, and pads it to its announced length if the stream fails. Each chunk must end
+/// at a field boundary.
 pub(super) struct Filler {
     bytes: usize,
     unsent: usize,
@@ -24,19 +26,21 @@ pub(super) struct Filler {
 }
 
 impl Filler {
-    /// For a framed message of so many bytes.
+    /// Returns a padder for a framed message that is `bytes` long.
     pub fn new(bytes: usize) -> Filler {
         Filler { bytes, unsent: bytes, failure: None }
     }
 
-    /// The next item of the list. Its failure comes after the rest of the message.
+    /// Polls the next item of the response. If the stream has failed, first pads the rest of the message and then
+    /// returns the error.
     pub fn poll(&mut self, poll_list: impl FnOnce() -> Poll<Item>) -> Poll<Item> {
         if self.failure.is_none() {
             self.failure = match ready!(poll_list()) {
                 Some(Ok(piece)) => return Poll::Ready(self.send(piece)),
                 Some(Err(status)) => Some(status),
                 None if self.unsent == 0 => return Poll::Ready(None),
-                // Its task was dropped, and a filled message must never count as the answer.
+                // The stream's task was dropped. Report an error, because a padded message must never pass as a valid
+                // response.
                 None => Some(Status::STOPPED),
             };
         }

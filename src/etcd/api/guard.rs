@@ -1,4 +1,5 @@
-//! Ends a lasting call whose user, deadline or leader is gone.
+//! Ends a long-lived call when its login becomes invalid, its deadline expires, or its node loses contact with the
+//! leader.
 
 use std::{pin::pin, time::Duration};
 
@@ -10,25 +11,28 @@ use crate::{
     mvcc::Mirror,
 };
 
-/// The interval at which the user of a stream, and the contact of its node with the cluster, are checked.
+/// The interval at which a stream checks its login, and its node's contact with the cluster.
 const CHECK_EVERY: Duration = Duration::from_millis(500);
-/// A stream that demands a leader reads the head if its node has not done so for this time.
+/// A stream that requires a leader reads the head if its node has not done so for this long.
 const HEAD_AGE_MAX: Duration = Duration::from_secs(1);
-/// It ends if the cluster gives no answer in this time, so that its client tries another node. etcd waits as long.
+/// How long a stream that requires a leader waits for the cluster before it fails, so that its client tries another
+/// node. etcd uses the same timeout.
 pub(crate) const LEADER_WITHIN: Duration = Duration::from_secs(3);
 
-/// All that the head of a call asks for.
+/// The options that a client has set in the headers of a call.
 #[derive(Clone, Copy)]
 pub(crate) struct Wishes {
-    /// Whether the call is to fail on a node that is cut off, so that its client tries another one.
+    /// Whether the call must fail on an isolated node, so that its client tries another one. Set by the `hasleader`
+    /// header.
     pub needs_leader: bool,
-    /// The time at which its client gives up.
+    /// The time at which the client gives up.
     pub deadline: Option<Instant>,
-    /// The fields of a response, if it has JSON.
+    /// The fields of the response message if the client uses JSON, or `None` for gRPC.
     pub json: Option<&'static [Field]>,
 }
 
-/// Fails when a stream must end, whether it is busy, idle or waits for its client.
+/// Runs until a stream must end, and returns the reason. It runs beside the stream's work, so it also ends a stream
+/// that is busy, idle or blocked on its client.
 pub(crate) async fn guard(session: &Session, wishes: Wishes) -> Result<(), Status> {
     let host = session.mirror().host();
     loop {
@@ -51,8 +55,9 @@ pub(crate) async fn guard(session: &Session, wishes: Wishes) -> Result<(), Statu
     }
 }
 
-/// Fails on a node that is out of touch. The one fact ends streams and refuses new calls, so that a client whose stream
-/// has ended does not wait at the same node again. A quick refusal, such as one for overload, counts only if it lasts.
+/// Fails if this node has lost contact with the cluster. The same check ends streams and rejects new calls, so that a
+/// client whose stream was ended does not hang at the same node again. A fast failure to read the head, such as under
+/// overload, counts only if it persists.
 pub(crate) fn demand_leader(mirror: &Mirror) -> Result<(), Status> {
     let host = mirror.host();
     let (unanswered, is_cut_off) = (mirror.unanswered_for(), host.is_cut_off());
@@ -60,7 +65,8 @@ pub(crate) fn demand_leader(mirror: &Mirror) -> Result<(), Status> {
         return Ok(());
     }
     let patience = host.patience(LEADER_WITHIN);
-    // No other node could read the head then. The host needs some time to find that out, so it is asked early.
+    // If stalled disks are the cause, no other node could read the head either. The host needs time to detect that, so
+    // query it before the timeout has expired.
     let is_stall = host.has_waited_for_disks(&mirror.rows.head(), patience);
     if (is_cut_off || unanswered >= patience) && !is_stall { Err(Status::NO_LEADER) } else { Ok(()) }
 }

@@ -1,4 +1,4 @@
-//! The messages of a call as they arrive, by gRPC or as JSON. Their bytes count in `memory-max` from the first one on.
+//! Reads the request messages of a call, as gRPC or as JSON. Their bytes are charged to `memory-max` as they arrive.
 
 use std::sync::Arc;
 
@@ -22,23 +22,26 @@ use crate::{
     mvcc::Shared,
 };
 
-/// Bytes of a message of a streaming call, which has two keys at most.
+/// The maximum size of a request in a streaming call. Such a request contains at most two keys.
 const STREAMED_BYTES_MAX: usize = 64 << 10;
-/// Commas and braces of a JSON message. Each stands for a value, which takes many times their memory.
+/// The maximum number of commas and opening brackets in a JSON request. Each starts a value, which takes many times
+/// more memory once parsed.
 const JSON_VALUES_MAX: usize = 1 << 16;
-/// A long message gets more time whenever so many bytes have arrived, so that a distant client can send it.
+/// The deadline for receiving a message is extended each time this many bytes arrive, so that a distant client can send
+/// a large one.
 const PROGRESS_BYTES: usize = 64 << 10;
 
+/// Reads the request messages of one call from its HTTP body.
 pub(crate) struct Inbound {
     shared: Arc<Shared>,
     body: Body,
-    /// The fields of a request, if the call has JSON.
+    /// The fields of the request message if the client uses JSON, or `None` for gRPC.
     json: Option<&'static [Field]>,
     buffer: BytesMut,
     permits: Vec<Permit<'static>>,
-    /// Whether the call has one request. A stream may be idle between its messages.
+    /// Whether the call has a single request. Only a streaming call may be idle between messages.
     is_single: bool,
-    /// The time at which the message that has begun is overdue, unless the buffer reaches this length before.
+    /// The deadline for the partly received message, and the buffer length at which that deadline is extended.
     due: Option<(Instant, usize)>,
 }
 
@@ -47,19 +50,20 @@ impl Inbound {
         Inbound { shared, body, json, buffer: BytesMut::new(), permits: Vec::new(), is_single: false, due: None }
     }
 
-    /// The only message of the call, encoded as protobuf. Its memory counts until `self` is dropped.
+    /// Reads the only request of the call, and returns it encoded as protobuf. Its memory stays charged until `self` is
+    /// dropped.
     pub async fn only(&mut self) -> Result<Bytes, Status> {
         self.is_single = true;
         let bytes_max = self.shared.limits.message_bytes();
         let message = match self.json {
             Some(fields) => {
-                // base64 takes four bytes for three.
+                // Scale the limit, because base64 encodes three bytes as four.
                 while self.fill().await? {
                     if self.buffer.len() > bytes_max / 3 * 4 {
                         return Err(Status::TOO_LARGE);
                     }
                 }
-                // An empty body stands for a message without fields.
+                // An empty body means a message with no fields set.
                 self.take_json(fields)?.or_else(|| self.is_used_up().then(Bytes::new))
             }
             None => self.next_encoded(bytes_max).await?,
@@ -69,7 +73,7 @@ impl Inbound {
         if self.is_used_up() { Ok(message) } else { Err(Status::invalid("this call takes one request")) }
     }
 
-    /// The next message of a stream; `None` after the last. Nothing is lost if the future is dropped.
+    /// Returns the next request of a stream, or `None` after the last one. This method is cancel-safe.
     pub async fn next<M: Message + Default>(&mut self) -> Result<Option<M>, Status> {
         let message = self.next_encoded(STREAMED_BYTES_MAX).await?;
         self.due = None;
@@ -101,7 +105,7 @@ impl Inbound {
         self.buffer.is_empty() || self.json.is_some() && self.buffer.trim_ascii().is_empty()
     }
 
-    /// Reads more bytes. False at their end.
+    /// Reads more of the body into the buffer. Returns false at the end of the body.
     pub async fn fill(&mut self) -> Result<bool, Status> {
         let frame = match self.body.frame().now_or_never() {
             Some(frame) => frame,
@@ -111,7 +115,8 @@ impl Inbound {
         let frame = frame.map_err(|error| Status::invalid(format_args!("the request broke off: {error}")))?;
         let Ok(data) = frame.into_data() else { return Ok(false) };
         if self.buffer.len() + data.len() > Budget::UNCOUNTED {
-            // A stream that is never empty would else keep the permits of all that it has sent.
+            // Release the old permits, or a stream whose buffer never fully drains would keep those for everything it
+            // has ever sent.
             if self.buffer.len() <= Budget::UNCOUNTED {
                 self.permits.clear();
             }
@@ -121,7 +126,8 @@ impl Inbound {
         Ok(true)
     }
 
-    /// A message that has begun must end or grow by [`PROGRESS_BYTES`] within the deadline of a request.
+    /// Waits for the next frame of the body. A partly received message must be completed, or grow by
+    /// [`PROGRESS_BYTES`], within the request timeout.
     async fn wait_for_frame(&mut self) -> Result<Option<Result<Frame<Bytes>, axum::Error>>, Status> {
         if !self.is_single && self.is_used_up() && self.body.size_hint().lower() == 0 {
             return Ok(self.body.frame().await);
@@ -133,7 +139,7 @@ impl Inbound {
         host.within(due.since(host.now()), self.body.frame()).await.ok_or_else(late)
     }
 
-    /// Takes the first JSON value from the buffer, if it has arrived whole.
+    /// Removes the first JSON value from the buffer if it is complete, and converts it to protobuf.
     fn take_json(&mut self, fields: &[Field]) -> Result<Option<Bytes>, Status> {
         if self.buffer.iter().filter(|byte| matches!(byte, b',' | b'{' | b'[')).count() > JSON_VALUES_MAX {
             return Err(Status::TOO_MANY_OPS);

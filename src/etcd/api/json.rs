@@ -1,4 +1,4 @@
-//! Translates between JSON and protobuf, as etcd's gateway does: bytes are base64, and long numbers are strings.
+//! Converts between JSON and protobuf like etcd's JSON gateway: bytes are base64, and 64-bit integers are strings.
 
 use std::io::Write;
 
@@ -19,11 +19,11 @@ const ANY_PADDING: GeneralPurposeConfig =
 const ALPHABETS: [GeneralPurpose; 2] =
     [GeneralPurpose::new(&alphabet::STANDARD, ANY_PADDING), GeneralPurpose::new(&alphabet::URL_SAFE, ANY_PADDING)];
 
-/// The message with `fields` that `value` stands for.
+/// Encodes the JSON object `value` as a protobuf message with the given `fields`.
 pub(crate) fn to_protobuf(value: &Value, fields: &[Field]) -> Result<Vec<u8>, Status> {
     let mut message = Vec::new();
     for (name, value) in value.as_object().ok_or_else(|| Status::invalid("a message must be a JSON object"))? {
-        // As in etcd, whose clients rely on it.
+        // Ignore unknown fields, as etcd does. Its clients rely on that.
         let Some(field) = fields.iter().find(|field| is_name_of(field, name)) else { continue };
         match value {
             Value::Null => {}
@@ -37,13 +37,15 @@ pub(crate) fn to_protobuf(value: &Value, fields: &[Field]) -> Result<Vec<u8>, St
     Ok(message)
 }
 
-/// `range_end` may also be written `rangeEnd`.
+/// Returns whether the JSON key `name` refers to `field`. Camel case is accepted too, such as `rangeEnd` for
+/// `range_end`.
 fn is_name_of(field: &Field, name: &str) -> bool {
     let letters = field.name.bytes().filter(|letter| *letter != b'_');
     field.name == name || letters.map(|letter| letter.to_ascii_lowercase()).eq(name.to_ascii_lowercase().bytes())
 }
 
-/// A whole number such as `10.0` or `1e3`, as languages write it that have only floats. Beyond 2^53 it may be rounded.
+/// Parses an integer in floating-point notation, such as `10.0` or `1e3`, as written by languages that have only
+/// floats. Values from 2^53 up are rejected, because they may have been rounded.
 fn whole(value: &Value) -> Option<i64> {
     let number = value.as_f64().or_else(|| value.as_str()?.parse().ok())?;
     (number.fract() == 0.0 && number.abs() < (1_u64 << 53) as f64).then_some(number as i64)
@@ -69,7 +71,7 @@ fn put(field: &Field, value: &Value, message: &mut Vec<u8>) -> Result<(), Status
         Kind::Text => Wire::Bytes(text.ok_or_else(|| wrong("a string"))?.as_bytes()),
         Kind::Bytes => {
             let decode = |text: &str| ALPHABETS.iter().find_map(|alphabet| alphabet.decode(text).ok());
-            // `base64` and MIME encoders break their lines.
+            // Retry without line breaks, which the `base64` command and MIME encoders insert.
             let decoded = text.and_then(|text| decode(text).or_else(|| decode(&text.replace(['\r', '\n'], ""))));
             owned = decoded.ok_or_else(|| wrong("a string in base64"))?;
             Wire::Bytes(&owned)
@@ -93,7 +95,8 @@ fn put(field: &Field, value: &Value, message: &mut Vec<u8>) -> Result<(), Status
     Ok(())
 }
 
-/// Appends a message that this server has encoded. Like protobuf, it leaves out fields with their default.
+/// Appends the JSON form of a protobuf `message` that this server has encoded to `out`. As in protobuf, fields with
+/// default values are omitted.
 pub(crate) fn write(message: &[u8], fields: &[Field], out: &mut Vec<u8>) {
     out.push(b'{');
     let start = out.len();
@@ -134,12 +137,12 @@ fn write_value(field: &Field, value: Wire<'_>, out: &mut Vec<u8>) {
     written.expect("a vector takes all bytes");
 }
 
-/// The body of a call that has failed.
+/// Returns the JSON body of a failed call.
 pub(crate) fn error(status: &Status) -> Vec<u8> {
     json!({ "error": status.message, "code": status.code.0, "message": status.message }).to_string().into()
 }
 
-/// The last line of a stream that has failed.
+/// Returns the JSON line that ends a failed stream.
 pub(crate) fn stream_error(status: &Status) -> Vec<u8> {
     let http = http::StatusCode::from_u16(status.code.http()).ok().and_then(|code| code.canonical_reason());
     let error = json!({ "grpc_code": status.code.0, "http_code": status.code.http(), "message": status.message, "http_status": http });

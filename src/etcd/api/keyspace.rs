@@ -1,4 +1,4 @@
-//! A keyspace on one node: the handles of its reads and of its writes.
+//! A node's handle to one keyspace, for both reads and writes.
 
 use std::sync::{Arc, Once};
 
@@ -11,7 +11,7 @@ use crate::{
 
 pub(crate) struct Keyspace {
     writer: Arc<Writer>,
-    /// Done when this node has begun to [follow](follower::follow) it.
+    /// Ensures that the background task which [follows](follower::follow) the keyspace is started only once.
     following: Once,
 }
 
@@ -32,7 +32,7 @@ impl Keyspace {
         self.following.is_completed()
     }
 
-    /// Follows the keyspace from now on, until the node stops.
+    /// Starts the background task that follows the keyspace until the node stops, unless it is already running.
     pub fn follow(&self) {
         self.following.call_once(|| {
             let writer = self.writer.clone();

@@ -1,4 +1,4 @@
-//! The keyspaces of a node, and which user has which.
+//! The entry point of the etcd layer, which holds a node's keyspaces and maps users to them.
 
 use std::{
     collections::BTreeMap,
@@ -24,22 +24,25 @@ use crate::{
     write::{handover, routing},
 };
 
-/// The interval at which a node looks at its leaderships, which asks no other node.
+/// The interval at which a node checks which shards it leads. The check is local, and sends no messages.
 const SUPERVISE_EVERY: Duration = Duration::from_millis(500);
-/// Leases can also come without a client of etcd, by a restore or an import.
+/// The interval at which a leader scans the keyspaces for leases. A restore or an import can add leases without any
+/// etcd client.
 const LIST_LEASES_EVERY: Duration = Duration::from_secs(20);
 
-/// The etcd layer of a node. Each node has one, also without the port, since any may come to lead the shard of a head.
+/// The etcd layer of a node. Every node has one, even without an etcd port, because any node may become the leader of
+/// the shard with a keyspace's head.
 pub struct Layer {
     pub(crate) shared: Arc<Shared>,
     keyspaces: Mutex<BTreeMap<String, Arc<Keyspace>>>,
-    /// Apart from `keyspaces`, whose number divides the memory for tails.
+    /// The size meters by keyspace name. They are separate from `keyspaces`, because each entry there takes a share of
+    /// the cache memory.
     meters: Mutex<BTreeMap<String, Arc<Meter>>>,
     pub(crate) members: Members,
 }
 
 impl Layer {
-    /// `url` is that of this node's port, if it has one.
+    /// Creates the layer. `url` is the URL of this node's etcd port, if it has one.
     pub fn new(host: Box<dyn Host>, storage: Box<dyn Storage>, config: &Config, url: Option<String>) -> Layer {
         let shared = Arc::new(Shared::new(host, storage, Limits::new(config)));
         Layer { shared, keyspaces: Mutex::default(), meters: Mutex::default(), members: Members::new(url) }
@@ -53,12 +56,12 @@ impl Layer {
         keyspaces.entry(name.to_owned()).or_insert(Arc::new(Keyspace::new(self.shared.clone(), name))).clone()
     }
 
-    /// The keyspaces that this node has used.
+    /// Returns the keyspaces that this node has used.
     pub(crate) fn all(&self) -> Vec<Arc<Keyspace>> {
         self.keyspaces.lock().expect("no holder panics").values().cloned().collect()
     }
 
-    /// The watchers on this node, by keyspace.
+    /// Returns the number of watchers on this node, by keyspace name.
     pub(crate) fn own_watchers(&self) -> BTreeMap<String, u64> {
         self.all()
             .iter()
@@ -71,7 +74,7 @@ impl Layer {
         meters.entry(name.to_owned()).or_insert_with(|| Arc::new(Meter::new(self.shared.clone(), name))).clone()
     }
 
-    /// Answers what another node has passed to [`Host::call`].
+    /// Handles a message that another node has sent with [`Host::call`], and returns the encoded reply.
     pub async fn answer(&self, message: Bytes) -> Bytes {
         let outcome = async {
             let mut budget = Budget::new(&*self.shared.host, Pool::Requests, usize::MAX);
@@ -93,13 +96,13 @@ impl Layer {
         Reply::encode_outcome(outcome.await)
     }
 
-    /// Moves the sequencers of a stopping node to the nodes that have got its leaderships.
+    /// Hands the sequencers of a stopping node over to the new leaders of their shards.
     pub async fn hand_over(&self) {
         let running = self.all().into_iter().filter(|keyspace| keyspace.writer().has_sequencer());
         join_all(running.map(async |keyspace| handover::leave(keyspace.writer()).await)).await;
     }
 
-    /// The last revision of the keyspace of `user` that this node has seen; zero if it has seen none.
+    /// Returns the latest revision of the keyspace of `user` that this node has seen, or zero if it has seen none.
     pub(crate) fn known_revision(&self, user: &str) -> i64 {
         let own = self.keyspace(user);
         if own.mirror().is_replaced() { self.keyspace("") } else { own }
@@ -108,12 +111,13 @@ impl Layer {
             .map_or(0, |head| head.revision)
     }
 
-    /// After a restore from snapshots, waits until the keyspaces are repaired. The range must be reserved.
+    /// Waits until the keyspaces are repaired after a restore from volume snapshots. The layer's key range must be
+    /// reserved.
     pub async fn wait_for_repair(&self) -> Result<(), Error> {
         restore::wait(&self.shared).await
     }
 
-    /// The first session of a cluster reserves the range.
+    /// Opens a session for `caller` in its keyspace. The first session in a cluster reserves the layer's key range.
     pub(crate) async fn session(&self, caller: Box<dyn Caller>) -> Result<Session, Status> {
         let mut keyspace = self.keyspace(caller.keyspace());
         if keyspace.mirror().known().is_none() || !keyspace.is_followed() {
@@ -126,8 +130,9 @@ impl Layer {
         Ok(Session { caller, keyspace, patience: self.shared.limits.deadline })
     }
 
-    /// Keeps the leases of all keyspaces running, which must expire although no client comes. A node looks for leases while
-    /// it leads a shard of the layer: at once when it has got such a leadership, and else now and then.
+    /// Keeps the lease timers of all keyspaces running, because leases must expire even if no client connects. While
+    /// this node leads a shard of the layer, it scans for leases periodically, and immediately after gaining a
+    /// leadership.
     pub async fn supervise(&self) -> Infallible {
         let host = &self.shared.host;
         let mut seen = 0;
@@ -142,7 +147,7 @@ impl Layer {
         }
     }
 
-    /// Follows each keyspace that has a lease.
+    /// Starts following each keyspace that has a lease, which keeps its sequencer running.
     pub async fn follow_leases(&self) -> Result<(), Error> {
         let names = self.shared.names().await?;
         if !names.is_empty() {
@@ -156,11 +161,13 @@ impl Layer {
         Ok(())
     }
 
-    /// The keyspace of a user whose own one seems unused. A program that gets a login must not find its keys gone, so
-    /// no user begins a keyspace while the one from the time without users has no owner.
+    /// Chooses the keyspace for a user whose own keyspace appears unused: its own, or the default keyspace if it has
+    /// inherited that. An application that switches to a login must not find its keys gone, so no user may start a new
+    /// keyspace while the default keyspace has keys but no owner.
     ///
-    /// All nodes agree, because the rows decide: `ctl etcd give` demands an unused keyspace, and after it neither a
-    /// sequencer nor a tool writes a first key there. Older builds could, and a keyspace with keys stays with its user.
+    /// All nodes make the same choice, because it follows from the rows: `ctl etcd give` requires the user's keyspace
+    /// to be unused, and afterwards neither a sequencer nor an admin tool writes a first key to it. Older builds could
+    /// have done so, in which case the user keeps its own keyspace.
     async fn own_or_inherited(&self, own: Arc<Keyspace>) -> Result<Arc<Keyspace>, Status> {
         match self.shared.read_default_owner().await? {
             Some(owner) if *owner == own.mirror().name => {

@@ -1,5 +1,6 @@
-//! Answers a list of any length in bounded memory. gRPC names the length of a message before its bytes. So a first pass
-//! measures a long list, and a second one reads it again at the same revision, and sends it in pieces.
+//! Serves range reads of any size in bounded memory. gRPC sends the length of a message before its contents, so a large
+//! response takes two passes. The first measures it, and the second reads it again at the same revision and streams it
+//! in chunks.
 
 use std::time::Duration;
 
@@ -21,26 +22,28 @@ use crate::{
     },
 };
 
-/// A list with more bytes than so many pages is long.
+/// The maximum size, in pages, of a range response that is buffered in memory. A larger response is streamed.
 const SHORT_PAGES: usize = 4;
-/// The number of [`RangeResponse::kvs`].
+/// The protobuf field number of [`RangeResponse::kvs`].
 const KVS_FIELD: u32 = 2;
-/// The longest message that clients of gRPC take, less room for the other fields.
+/// The maximum size of the key-value pairs in a response: the largest message that gRPC clients accept, minus room for
+/// the other fields.
 const BYTES_MAX: usize = i32::MAX as usize - 256;
-/// The pause after a failed read, and while there is no memory.
+/// The delay before retrying after a failed read, or while there is no memory.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// The keys of a long list, which are measured and not sent yet.
+/// A large range response whose key-value pairs have been measured but not sent yet.
 pub(crate) struct LongList {
-    /// It names the revision.
+    /// The request, pinned to the revision at which the response was measured.
     request: RangeRequest,
     generation: u64,
     keys: usize,
-    /// Of their fields in the message.
+    /// The encoded size of all key-value pairs in the response.
     bytes: usize,
 }
 
-/// Answers an [ascending](RangeRequest::is_ascending) request. The response of a long list lacks its keys.
+/// Evaluates an [ascending](RangeRequest::is_ascending) range request. If the result is too large to buffer, the
+/// response has no key-value pairs, and a [`LongList`] is returned to stream them.
 pub(crate) async fn read(
     draft: &Draft<'_>,
     request: &RangeRequest,
@@ -52,7 +55,8 @@ pub(crate) async fn read(
     let mut budget = Some(Budget::new(mirror.host(), Pool::Lists, SHORT_PAGES * mirror.limits().part_bytes));
     let (mut keys, mut bytes) = (0, 0);
     loop {
-        // Lists that waited with their first pages in memory could wait for each other.
+        // On a memory shortage, drop the buffered pages and switch to streaming. Reads that held them while waiting
+        // could deadlock.
         let make_long = || (budget, response.kvs) = (None, Vec::new());
         let Some(page) = next_page(mirror, &mut listing, make_long).await? else { break };
         for kv in page {
@@ -81,12 +85,13 @@ pub(crate) async fn read(
 }
 
 impl LongList {
-    /// The bytes of its keys in the message of gRPC.
+    /// Returns the encoded size of the key-value pairs in the gRPC message.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Sends the whole answer. `opening` is the framed response without the keys, and the order of fields is free.
+    /// Streams the whole response. `opening` is the framed response without the key-value pairs, which can be appended
+    /// because protobuf allows any field order.
     pub async fn send(&self, mirror: &Mirror, opening: Bytes, is_json: bool, out: &Outbound) -> Result<(), Status> {
         probe!(Etcd, "a long etcd list is sent in pieces");
         let mut first = Vec::new();
@@ -107,7 +112,8 @@ impl LongList {
             let page = next_page(mirror, &mut listing, || {}).await?;
             let page_bytes: usize = page.iter().flatten().map(|kv| message::encoded_len(KVS_FIELD, kv)).sum();
             bytes += page_bytes;
-            // The client must not get the last byte of a wrong answer.
+            // Check the page against the first pass before sending it, so that the client never gets the last byte of a
+            // wrong response.
             let is_last = keys + page.as_ref().map_or(0, Vec::len) == self.keys;
             let is_same = draft.view.head().await?.generation == self.generation
                 && if is_last { bytes == self.bytes } else { bytes < self.bytes };
@@ -130,7 +136,8 @@ impl LongList {
     }
 }
 
-/// A failure costs the client all pages so far, so a passing one is waited out until the deadline.
+/// Reads the next page of `listing`. After the first page, transient errors are retried until the deadline, because
+/// failing would waste all pages read so far.
 async fn next_page(
     mirror: &Mirror,
     listing: &mut Listing<'_>,
@@ -152,9 +159,10 @@ async fn next_page(
     }
 }
 
-/// The memory for a piece. The connections that do not read their answers are closed in the end, which frees it.
+/// Waits for the memory for one chunk. The wait is finite, because connections that do not read their responses are
+/// eventually closed.
 async fn wait_for_memory(mirror: &Mirror, backlog: &Backlog) -> Permit<'static> {
-    // In base64 a page is a third longer.
+    // Allow extra room for JSON, where base64 makes a page a third larger.
     let bytes = mirror.limits().part_bytes / 2 * 3;
     let room = backlog.room(bytes).await;
     loop {

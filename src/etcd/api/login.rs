@@ -1,5 +1,5 @@
-//! The tokens of `Authenticate`. One has the user's name and token in it, so each node takes it without any state, and
-//! it is valid exactly as long as the user's token.
+//! Issues and checks the auth tokens of `Authenticate`. An auth token encodes the user's name and MatrixKV token, so
+//! any node can verify it without keeping state, and it is valid exactly as long as the user's token.
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use bytes::Bytes;
@@ -28,7 +28,7 @@ pub(crate) async fn authenticate(layer: &Layer, peer: &dyn Peer, request: Bytes)
     }
 }
 
-/// The sender of a request with these headers.
+/// Authenticates a request by the auth token in its `headers`, if it has one.
 pub(crate) async fn caller(peer: &dyn Peer, headers: &HeaderMap) -> Result<Box<dyn Caller>, Status> {
     let Some(token) = ["token", "grpc-metadata-token", "authorization"].into_iter().find_map(|name| headers.get(name))
     else {
@@ -39,9 +39,10 @@ pub(crate) async fn caller(peer: &dyn Peer, headers: &HeaderMap) -> Result<Box<d
         let (name, secret) = token.strip_prefix("Bearer ").unwrap_or(token).split_once('.')?;
         Some((String::from_utf8(URL_SAFE_NO_PAD.decode(name).ok()?).ok()?, URL_SAFE_NO_PAD.decode(secret).ok()?))
     };
-    // A token of another server makes its client log in again, unless there are no users.
+    // Treat a token from another server as empty credentials. That makes the client log in again, unless the cluster
+    // has no users.
     let (name, secret) = parse().unwrap_or_default();
     let caller = peer.sign_in(Some((&name, &secret))).await?;
-    // The last user was removed. Its client must not go on in the keyspace of the time without users.
+    // If the last user was removed, its client must not silently continue in the default keyspace.
     if caller.user().is_empty() && !name.is_empty() { Err(Status::INVALID_TOKEN) } else { Ok(caller) }
 }

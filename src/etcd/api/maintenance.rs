@@ -1,4 +1,4 @@
-//! The calls that ask about the node and its cluster, and `Status`.
+//! Serves `Status`, and the other calls that query the node or its cluster.
 
 use std::time::Duration;
 
@@ -20,18 +20,20 @@ use crate::format::{
     rows::{Head, Rows},
 };
 
-/// `Status` waits so long for a majority, and then says that there is no leader. etcdctl waits for five seconds.
+/// How long `Status` waits for a quorum before it reports that there is no leader. etcdctl times out after five
+/// seconds.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Actions of an [`AlarmRequest`], and the only type of alarm that is ever raised.
+/// The action of an [`AlarmRequest`] that lists the alarms.
 const GET: i32 = 0;
 const DEACTIVATE: i32 = 2;
+/// The type of the only alarm that is ever raised.
 const NO_SPACE: i32 = 1;
-/// The states of a [`HealthCheckResponse`].
+/// The state in a [`HealthCheckResponse`] of a healthy node.
 const SERVING: i32 = 1;
 const NOT_SERVING: i32 = 2;
 
-/// Answers a call that needs no keyspace. Clients ask for these before they log in.
+/// Handles a call that needs no keyspace. Clients make these calls before they log in.
 pub(crate) async fn of_cluster(
     layer: &Layer,
     peer: &dyn Peer,
@@ -45,7 +47,7 @@ pub(crate) async fn of_cluster(
             host.demand_registered()?;
             frame(&MemberListResponse { header, members: layer.members.list(host).await? })
         }
-        // Nothing is left to do, since the space of removed rows returns by itself.
+        // Defragmentation is a no-op, because the space of removed rows is reclaimed automatically.
         Method::Defragment => decode::<Empty>(request).map(|_| frame(&HeaderResponse { header }))?,
         Method::Health if !decode::<HealthCheckRequest>(request.clone())?.service.is_empty() => {
             return Err(Status::new(Code::NOT_FOUND, "unknown service"));
@@ -70,21 +72,23 @@ pub(crate) async fn of_cluster(
 fn alarms(layer: &Layer, AlarmRequest { action, alarm, .. }: AlarmRequest) -> Result<Vec<AlarmMember>, Status> {
     let full = layer.shared.host.full_nodes().into_iter().map(|member_id| AlarmMember { member_id, alarm: NO_SPACE });
     match action {
-        // With the type NONE it lists all alarms.
+        // The type `NONE` matches all alarms.
         GET => Ok(full.filter(|_| alarm <= NO_SPACE).collect()),
-        // The answer lists the alarms that are disarmed. Ours ends by itself when there is space, and not before.
+        // The response lists the disarmed alarms. There are none, because `NOSPACE` clears itself once there is space,
+        // and not before.
         DEACTIVATE => Ok(Vec::new()),
         _ => Err(Status::new(Code::UNIMPLEMENTED, "matrixkv: no alarm can be set; use `matrixkv ctl status`")),
     }
 }
 
-/// The part of the status that says nothing about a keyspace. etcdctl divides by the size, so it is never zero.
+/// Returns a status with only the fields that do not depend on a keyspace. The database size is never zero, because
+/// etcdctl divides by it.
 pub(crate) fn status_of_node(layer: &Layer, revision: i64) -> StatusResponse {
     let (header, version) = (layer.shared.header(revision), layer.shared.limits.version.clone());
     StatusResponse { header, version, raft_term: 1, db_size: 1, db_size_in_use: 1, ..StatusResponse::default() }
 }
 
-/// Monitors ask for the status most urgently when there is no majority, so it is answered without one too.
+/// Handles `Status`. It responds even without a quorum, because that is when monitoring needs it most.
 pub(crate) async fn status(
     layer: &Layer,
     caller: Box<dyn Caller>,
@@ -116,7 +120,8 @@ pub(crate) async fn status(
     Ok(frame(&status))
 }
 
-/// The status without its sizes, and the name of the keyspace if that may have rows.
+/// Reads the part of the status that needs a quorum, without the sizes. Also returns the name of the keyspace, if it
+/// may have rows.
 async fn with_majority(
     layer: &Layer,
     caller: Box<dyn Caller>,
@@ -124,7 +129,7 @@ async fn with_majority(
 ) -> Result<(StatusResponse, Option<String>), Status> {
     let head_key = Rows::of(caller.keyspace()).head();
     let leader = || layer.shared.host.leader_of(&head_key, 0).unwrap_or_default();
-    // A session would reserve the range, and start a sequencer in it.
+    // Do not open a session while the layer is unused, because that would reserve the key range and start a sequencer.
     if !layer.shared.is_in_use().await? {
         let _in_flight = caller.admit(route.kind)?;
 

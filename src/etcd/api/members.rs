@@ -1,4 +1,4 @@
-//! The list of members.
+//! Builds the response to etcd's `MemberList`.
 
 use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 
@@ -15,13 +15,13 @@ use crate::{
     host::{Host, Node},
 };
 
-/// The time for another node to name its URL.
+/// The timeout for requesting another node's client URL.
 const URL_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(crate) struct Members {
-    /// Where clients reach this node; empty without the port.
+    /// The URL at which clients reach this node, or empty if it has no etcd port.
     pub url: String,
-    /// The same of the other nodes, as they have named it last.
+    /// The last known client URL of each node, by node id.
     urls: Mutex<BTreeMap<u64, String>>,
 }
 
@@ -30,15 +30,16 @@ impl Members {
         Members { url: url.unwrap_or_default(), urls: Mutex::default() }
     }
 
-    /// The nodes that serve etcd's clients. One that does not answer stays in the list, as in etcd. Clients replace their
-    /// endpoints with the list, so it is whole or refused.
+    /// Returns the nodes that serve etcd clients. As in etcd, an unresponsive node stays in the list. Clients replace
+    /// their endpoints with the list, so this fails rather than return an incomplete one.
     pub async fn list(&self, host: &dyn Host) -> Result<Vec<Member>, Status> {
         let nodes = host.nodes();
         let call = Bytes::from(Call { command: Some(Command::Url(Empty {})), ..Call::default() }.encode_to_vec());
         let ask = async |node: &Node| match &node.url {
             _ if node.id == host.identity().1 => Ok(self.url.clone()),
             Some(url) => Ok(url.clone()),
-            // It has just joined, or the cluster is being upgraded.
+            // The node has not announced its URL, because it has just joined or the cluster is being upgraded. Ask it
+            // directly.
             None => Reply::decode_outcome(host.call(node.id, call.clone(), host.patience(URL_TIMEOUT)).await?)
                 .map(|reply| reply.text),
         };

@@ -1,4 +1,5 @@
-//! Measures a keyspace. That passes all its rows, though not their values, so the last result serves for a while.
+//! Measures the size of a keyspace. A measurement scans all row keys, though not the values, so its result is cached
+//! for a while.
 
 use std::{
     sync::{Arc, Mutex, MutexGuard},
@@ -13,19 +14,19 @@ use crate::{
     mvcc::Shared,
 };
 
-/// A result serves for so many times as long as its measurement has taken.
+/// A result is cached for this many times the duration of its measurement.
 const LASTS_TIMES: u32 = 50;
-/// The time for which a caller waits for a new result, before it takes the last one.
+/// How long a caller waits for a new measurement before it falls back to the cached result.
 const WAIT: Duration = Duration::from_millis(500);
 
-/// The sizes of a keyspace, in one replica.
+/// The size of a keyspace, not counting replication.
 #[derive(Clone, Copy, Debug)]
 pub struct Sizes {
-    /// Of its keys with their present values.
+    /// The size of the keys and their current values, in bytes.
     pub key_bytes: u64,
-    /// Of the history that is not removed yet.
+    /// The size of the history that has not been trimmed yet, in bytes.
     pub history_bytes: u64,
-    /// The number of its leases.
+    /// The number of leases.
     pub leases: u64,
 }
 
@@ -36,6 +37,7 @@ struct State {
     is_running: bool,
 }
 
+/// Measures the size of one keyspace in the background, and caches the result.
 pub(crate) struct Meter {
     shared: Arc<Shared>,
     rows: Rows,
@@ -52,7 +54,7 @@ impl Meter {
         self.state.lock().expect("no holder panics")
     }
 
-    /// The last result. A new measurement begins if that is due.
+    /// Returns the cached result, and starts a new measurement in the background if one is due.
     pub fn last(self: &Arc<Self>) -> Option<Sizes> {
         let (now, mut state) = (self.shared.host.now(), self.lock());
         if !state.is_running && now >= state.due {
@@ -62,7 +64,7 @@ impl Meter {
         state.last
     }
 
-    /// As [`Self::last`], but it waits a moment for a measurement that is under way.
+    /// Returns the latest result like [`Self::last`], but first waits briefly for a running measurement.
     pub async fn fresh(self: &Arc<Self>) -> Option<Sizes> {
         let ended = self.ended.notified();
         self.last();
@@ -74,7 +76,8 @@ impl Meter {
 
     async fn run(self: Arc<Self>, began: Instant) {
         let (sizes, now) = (self.measure().await.ok(), self.shared.host.now());
-        // A measurement that has failed has mostly waited.
+        // A failed measurement has spent most of its time waiting, so its duration does not reflect its cost. Retry
+        // soon.
         let lasts = if sizes.is_some() { now.since(began) * LASTS_TIMES } else { WAIT };
         let mut state = self.lock();
         *state = State { last: sizes.or(state.last), due: now + lasts, is_running: false };

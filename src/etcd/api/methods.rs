@@ -1,15 +1,16 @@
-//! The methods of the API, by their paths in gRPC and in the JSON gateway.
+//! The methods of etcd's API, and their paths in gRPC and in the JSON gateway.
 
 use crate::format::{Code, Status, proto::*, schema::Field};
 
 type Fields = fn() -> &'static [Field];
 
+/// Describes an API method: its paths, its metrics label and its message types.
 pub(crate) struct Route {
     pub method: Method,
-    /// With its package, unless that is `etcdserverpb`.
+    /// The gRPC path. It includes the package, unless that is `etcdserverpb`.
     grpc: &'static str,
     json: &'static [&'static str],
-    /// Its label in the metrics.
+    /// The method's label in the request metrics.
     pub kind: &'static str,
     pub request: Fields,
     pub response: Fields,
@@ -60,7 +61,7 @@ methods! {
     Authenticate "Auth/Authenticate" ["auth/authenticate"] "etcd_status" AuthenticateRequest AuthenticateResponse,
 }
 
-/// What to use in place of a call whose path has one of these words. The first that fits counts.
+/// Hints for unimplemented methods, each with the keywords to look for in the path. The first match is used.
 const INSTEAD: &[(&[&str], &str)] = &[
     (&["snapshot"], "use `matrixkv ctl backup`"),
     (&["hash"], "use `matrixkv ctl verify`"),
@@ -71,7 +72,7 @@ const INSTEAD: &[(&[&str], &str)] = &[
 ];
 
 impl Method {
-    /// Whether a call may change a keyspace.
+    /// Returns whether the method may change a keyspace.
     pub fn may_write(self) -> bool {
         use Method::*;
         matches!(self, Put | Txn | Delete | Compact | Grant | Revoke | Lock | Unlock | Campaign | Proclaim | Resign)

@@ -1,5 +1,5 @@
-//! The edge of the layer: gRPC and the JSON gateway, the users of their calls, and a client. Only here does an error
-//! become a [`crate::Status`].
+//! The client-facing side of the etcd layer: gRPC and the JSON gateway, authentication and permissions, and a small
+//! client. Errors are converted to a [`crate::Status`] only here.
 
 mod backlog;
 pub mod client;

@@ -8,7 +8,7 @@ use tokio::sync::mpsc;
 use super::{backlog::Backlog, session::Session};
 use crate::format::Status;
 
-/// The responses of a streaming call.
+/// Sends the responses of a streaming call to its client.
 pub(crate) struct Outbound {
     pub sender: mpsc::Sender<Result<Bytes, Status>>,
     pub session: Arc<Session>,
@@ -16,11 +16,12 @@ pub(crate) struct Outbound {
 }
 
 impl Outbound {
-    /// Sends a framed response, when the client has taken the earlier ones.
+    /// Sends a framed response, after waiting for the client to accept the earlier ones.
     pub async fn send(&self, response: Bytes) -> Result<(), Status> {
         let response = self.backlog.track(response, self.session.mirror().host().now());
         let place = self.sender.reserve().await.map_err(|_| Status::unavailable("the client has gone"))?;
-        // A user who was removed gets nothing more, however long the guard still sleeps.
+        // Check the login before each response, so that a removed user gets no more data while the periodic check is
+        // asleep.
         self.session.demand_current()?;
         place.send(Ok(response));
         Ok(())

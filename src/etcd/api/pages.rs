@@ -1,4 +1,4 @@
-//! The paths that clients and probes get from an etcd.
+//! The plain HTTP endpoints of an etcd server, which report its version and health.
 
 use http::{StatusCode, Uri};
 use serde_json::{Value, json};
@@ -9,7 +9,7 @@ use crate::{
     mvcc::Shared,
 };
 
-/// The status and the JSON of the page at `uri`.
+/// Returns the HTTP status and the JSON body of the endpoint at `uri`.
 pub(crate) async fn page(layer: &Layer, uri: &Uri) -> Result<(StatusCode, Value), Status> {
     let host = &*layer.shared.host;
     let has = |parameter| uri.query().is_some_and(|query| query.split('&').any(|pair| pair == parameter));
@@ -24,7 +24,7 @@ pub(crate) async fn page(layer: &Layer, uri: &Uri) -> Result<(StatusCode, Value)
         "/health" if !has("exclude=NOSPACE") && !host.full_nodes().is_empty() => {
             Err(Status::new(Code::RESOURCE_EXHAUSTED, "ALARM NOSPACE"))
         }
-        // kubeadm's probe of liveness, which must not kill a node for the loss of the others.
+        // kubeadm uses this as its liveness probe, which must not kill a node because other nodes are down.
         "/health" if has("serializable=true") => Ok(()),
         "/health" | "/readyz" => serves(&layer.shared).await,
         _ => {
@@ -42,7 +42,7 @@ pub(crate) async fn page(layer: &Layer, uri: &Uri) -> Result<(StatusCode, Value)
     })
 }
 
-/// Fails unless the node is ready, and the rows of the layer have a majority.
+/// Fails unless the node is ready and can read a row of the layer from a quorum.
 pub(crate) async fn serves(shared: &Shared) -> Result<(), Status> {
     shared.host.readiness().await?;
     shared.host.demand_registered()?;

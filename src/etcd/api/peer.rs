@@ -1,4 +1,4 @@
-//! The clients of a node, and their users.
+//! The interfaces through which the node authenticates the layer's clients, and admits and measures their requests.
 
 use std::sync::Arc;
 
@@ -10,27 +10,29 @@ use crate::{
     host::{Pending, Permit},
 };
 
-/// The other end of a connection.
+/// The client at the other end of a connection.
 pub trait Peer: Send + Sync + 'static {
-    /// The sender of a request with this name and token of a user, or without any.
+    /// Authenticates a request. `login` is the user's name and token, if the request has credentials.
     fn sign_in<'a>(&'a self, login: Option<(&'a str, &'a [u8])>) -> Pending<'a, Box<dyn Caller>, Status>;
 }
 
-/// The sender of a request.
+/// The authenticated sender of a request.
 pub trait Caller: Send + Sync + 'static {
-    /// The name of the user; empty in a cluster without users.
+    /// Returns the user's name, which is empty in a cluster without users.
     fn user(&self) -> &str;
-    /// The user whose keyspace it has; empty for that of the time without users.
+    /// Returns the name of the caller's keyspace, which is that of the user who owns it. It is empty for the default
+    /// keyspace.
     fn keyspace(&self) -> &str;
-    /// Whether the user may change its keyspace.
+    /// Returns whether the user may write to its keyspace.
     fn may_write(&self) -> bool;
-    /// The user, if its prefixes limit the keys that it may use in its keyspace.
+    /// Returns the user if it is restricted to certain key prefixes within its keyspace, and otherwise `None`.
     fn limited_user(&self) -> Option<Arc<User>>;
-    /// Whether the same login would still give the same user, with all the rights that it had.
+    /// Returns whether the credentials are still valid for the same user, and the user has not lost any permission.
     fn is_current(&self) -> bool;
-    /// Counts a request as in flight, unless too many are.
+    /// Counts a request as in flight until the permit is dropped. Fails if too many requests are in flight.
     fn admit(&self, kind: &'static str) -> Result<Permit<'_>, Status>;
-    /// Measures a request with this first key and so many bytes, for the metrics and for `ctl top`.
+    /// Runs `call` and records it for the metrics and for `ctl top`. `key` is the request's first key, and `bytes` is
+    /// its size.
     fn measure<'a>(
         &'a self,
         kind: &'static str,

@@ -1,5 +1,6 @@
-//! The keys that a user with prefixes may use in a shared keyspace. As in etcd, a request that names any other key is
-//! refused as a whole, and never filtered. Locks and elections run as transactions, so they need no rule of their own.
+//! Checks which keys a user who is restricted to key prefixes may use in a shared keyspace. As in etcd, a request that
+//! refers to any other key is rejected as a whole, never filtered. Locks and elections run as transactions, so they
+//! need no separate rules.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +17,7 @@ use crate::{
     mvcc::{Draft, LeasedKeys, View},
 };
 
-/// Ranges of keys that do not touch each other.
+/// A set of keys, stored as ranges that neither overlap nor touch.
 struct Keys(Vec<KeyRange>);
 
 impl Keys {
@@ -28,15 +29,16 @@ impl Keys {
         Keys(KeyRange::union(user.writable_prefixes().iter().map(|prefix| KeyRange::of_prefix(prefix)).collect()))
     }
 
-    /// Whether they include all keys that `key` and `range_end` stand for. An empty range counts as its first key.
+    /// Returns whether the set contains all keys in the range given by `key` and `range_end`. An empty range is treated
+    /// as its start key.
     fn cover(&self, key: &[u8], range_end: &[u8]) -> bool {
         let wanted = key_range(key, range_end).unwrap_or_else(|| KeyRange::of_key(key));
         self.0.iter().any(|range| range.covers(&wanted))
     }
 }
 
-/// Whether all compares and the operations of both branches are allowed, at any depth. A writable key is also readable,
-/// so `prev_kv` needs no check.
+/// Returns whether all compares, and the operations of both branches, are permitted, including those of nested
+/// transactions. A writable key is always readable, so `prev_kv` needs no separate check.
 fn allows(txn: &TxnRequest, readable: &Keys, writable: &Keys) -> bool {
     txn.compare.iter().all(|compare| readable.cover(&compare.key, &compare.range_end))
         && txn.ops().all(|op| match op {
@@ -47,7 +49,7 @@ fn allows(txn: &TxnRequest, readable: &Keys, writable: &Keys) -> bool {
         })
 }
 
-/// Adds the leases to which `txn` may attach a key.
+/// Adds the ids of the leases to which `txn` may attach a key to `leases`.
 fn add_leases(txn: &TxnRequest, leases: &mut BTreeSet<i64>) {
     for op in txn.ops() {
         match op {
@@ -63,31 +65,32 @@ fn demand(is_allowed: bool) -> Result<(), Status> {
 }
 
 impl Session {
-    /// Refuses a transaction that names a key beyond the caller's prefixes.
+    /// Rejects a transaction that refers to a key outside the caller's prefixes.
     pub fn demand_keys(&self, txn: &TxnRequest) -> Result<(), Status> {
         demand(
             self.caller.limited_user().is_none_or(|user| allows(txn, &Keys::readable(&user), &Keys::writable(&user))),
         )
     }
 
-    /// Refuses a watch of keys that the caller may not read.
+    /// Rejects a watch on keys that the caller may not read.
     pub fn demand_watch(&self, request: &WatchCreateRequest) -> Result<(), Status> {
         let key = if request.key.is_empty() { &[0][..] } else { &request.key };
         demand(self.caller.limited_user().is_none_or(|user| Keys::readable(&user).cover(key, &request.range_end)))
     }
 
-    /// Refuses to show the names of `keys` unless the caller may read them all.
+    /// Fails unless the caller may read all of `keys`. Called before their names are revealed.
     pub fn demand_readable(&self, keys: &[Bytes]) -> Result<(), Status> {
         demand(self.caller.limited_user().is_none_or(|user| keys.iter().all(|key| user.may_read(key))))
     }
 
-    /// Refuses a compaction unless the caller may write all keys, since it removes the history of all.
+    /// Fails unless the caller may write all keys. A compaction requires this, because it removes the history of every
+    /// key.
     pub fn demand_whole_keyspace(&self) -> Result<(), Status> {
         demand(self.write_limit().is_none())
     }
 
-    /// The command that revokes a lease for the caller. The sequencer checks the keys, so none can be attached between the
-    /// check and their deletion.
+    /// Returns the command that revokes the lease `id` with the caller's permissions. The sequencer checks the attached
+    /// keys, so that no key can be attached between the check and the deletion.
     pub fn revocation(&self, id: i64) -> Command {
         match self.write_limit() {
             Some(prefixes) => Command::LimitedRevoke(LimitedRevoke { id, prefixes }),
@@ -95,7 +98,7 @@ impl Session {
         }
     }
 
-    /// As [`Self::demand_lease`], for each lease to which `txn` may attach a key.
+    /// Applies [`Self::demand_lease`] to each lease to which `txn` may attach a key.
     pub async fn demand_leases(&self, txn: &TxnRequest) -> Result<(), Status> {
         let mut leases = BTreeSet::new();
         add_leases(txn, &mut leases);
@@ -105,10 +108,10 @@ impl Session {
         Ok(())
     }
 
-    /// Refuses the use of a lease that has a key which the caller may not write. This node reads the keys itself, so
-    /// that a keep-alive does not wait for a round of the sequencer.
+    /// Rejects the use of a lease that is attached to a key which the caller may not write. This node reads the keys
+    /// itself, so that a keep-alive does not have to wait for a round of the sequencer.
     pub async fn demand_lease(&self, lease: i64) -> Result<(), Status> {
-        // The id zero would match all keys without a lease.
+        // Skip the lease id zero, which would match all keys without a lease.
         let Some(prefixes) = self.write_limit().filter(|_| lease != 0) else { return Ok(()) };
         let read = || async {
             let mut draft = Draft::new(View::new(self.mirror(), self.patience));
@@ -117,7 +120,7 @@ impl Session {
         demand(Box::pin(self.reread(&TxnRequest::default(), read)).await?)
     }
 
-    /// The prefixes of the keys that the caller may write; `None` if no prefix limits that.
+    /// Returns the key prefixes that the caller may write, or `None` if its writes are not restricted to prefixes.
     fn write_limit(&self) -> Option<Vec<Bytes>> {
         let prefixes = self.caller.limited_user()?.writable_prefixes();
         (!prefixes.iter().any(Bytes::is_empty)).then_some(prefixes)

@@ -1,4 +1,4 @@
-//! The figures of the keyspaces, for an operator.
+//! Collects statistics about the keyspaces for administrators.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -13,25 +13,25 @@ use crate::format::{
     rows::{Head, Rows},
 };
 
-/// The time for another node to name its watchers.
+/// The timeout for requesting another node's watcher counts.
 const WATCHERS_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A keyspace at one moment.
+/// The state and statistics of a keyspace at one point in time.
 pub struct Report {
-    /// Empty for the keyspace of the time without users.
+    /// The keyspace's name, which is empty for the default keyspace.
     pub name: String,
-    /// Its state.
+    /// The keyspace's head, with its current and compacted revisions.
     pub head: Head,
-    /// `None` until it has been measured.
+    /// The keyspace's size, or `None` if it has not been measured yet.
     pub sizes: Option<Sizes>,
-    /// Its watchers, and the calls that wait for a lock or an election.
+    /// The number of watchers, including those of calls that wait for a lock or an election.
     pub watchers: u64,
-    /// The name of the node that has ordered its writes last.
+    /// The name of the node that most recently ran the keyspace's sequencer.
     pub sequencer: Option<String>,
 }
 
 impl Layer {
-    /// All keyspaces whose head can be read, with the watchers of the nodes that answer.
+    /// Returns a report for each keyspace whose head is readable. Watchers are counted on all nodes that respond.
     pub async fn report(&self) -> Result<Vec<Report>, Error> {
         let mut reports = Vec::new();
         let names = self.shared.names().await?;
@@ -50,8 +50,8 @@ impl Layer {
         Ok(reports)
     }
 
-    /// The keyspaces that this node knows, with its own watchers, and without any wait. Only those whose sequencer runs
-    /// here have that and their sizes.
+    /// Returns a report for each keyspace that this node has cached, without waiting. Only local watchers are counted,
+    /// and the sizes and the sequencer are set only if the sequencer runs on this node.
     pub fn own_report(&self) -> Vec<Report> {
         let mut reports = Vec::new();
         for keyspace in self.all() {

@@ -1,4 +1,4 @@
-//! Answers the requests of a connection: gRPC on HTTP/2, and the JSON gateway on either version of HTTP.
+//! Serves the requests of a client connection: gRPC over HTTP/2, and the JSON gateway over HTTP/1 or HTTP/2.
 
 use std::{convert::Infallible, pin::pin, sync::Arc};
 
@@ -35,35 +35,37 @@ use crate::{
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
-/// The state that the calls of a connection share.
+/// The server side of a client connection, with the state that its calls share.
 pub struct Connection {
     layer: Arc<Layer>,
     peer: Box<dyn Peer>,
     backlog: Arc<Backlog>,
 }
 
-/// The response of a call with one request.
+/// The response to a call that has a single request.
 enum Single {
+    /// A gRPC frame that still has to be converted to the client's format and charged to a memory pool.
     Whole(Bytes),
-    /// In the form that its client wants, and counted in the memory.
+    /// A response that is already in the client's format, and charged to a memory pool.
     Finished(Bytes),
+    /// A response that a separate task streams to the client.
     InPieces(Session, Box<Work>),
 }
 
 impl Connection {
-    /// A connection from `peer`.
+    /// Creates the state for a new connection from `peer`.
     pub fn new(layer: Arc<Layer>, peer: Box<dyn Peer>) -> Connection {
         let backlog = Arc::new(Backlog::new(&layer.shared.limits));
         Connection { layer, peer, backlog }
     }
 
-    /// Resolves when the connection must be closed, because its client does not read.
+    /// Resolves when the connection must be closed, because the client is not reading its responses.
     pub async fn overdue(&self) {
         self.backlog.overdue(&self.layer.shared).await;
         log::warn!("a client of etcd does not read its responses, so its connection is closed");
     }
 
-    /// The answer to a request.
+    /// Handles an HTTP request and returns its response.
     pub async fn respond(self: Arc<Self>, request: Request<Body>) -> Response<Body> {
         let (head, body) = request.into_parts();
         let outcome = if head.method == http::Method::POST {
@@ -75,12 +77,12 @@ impl Connection {
         outcome.unwrap_or_else(|status| Connection::refusal(&head.headers, &status))
     }
 
-    /// Whether a call of the gateway at `path` waits for a lock or an election.
+    /// Returns whether `path` is a method of the JSON gateway that blocks until it wins a lock or an election.
     pub fn is_candidacy(path: &str) -> bool {
         Route::find(path, false).is_ok_and(|route| matches!(route.method, Method::Lock | Method::Campaign))
     }
 
-    /// The answer to a request with these headers that has failed.
+    /// Returns the error response for `status`, as gRPC or as JSON depending on the request's `headers`.
     pub fn refusal(headers: &HeaderMap, status: &Status) -> Response<Body> {
         if !is_grpc(headers) {
             let code = StatusCode::from_u16(status.code.http()).expect("the table has valid ones");
@@ -93,7 +95,8 @@ impl Connection {
 
     async fn call(&self, head: &Parts, body: Body) -> Result<Response<Body>, Status> {
         let (host, headers) = (&*self.layer.shared.host, &head.headers);
-        // Any page could else make its visitor's browser write to a node on that visitor's machine.
+        // Reject browser requests. Otherwise any web page could make a visitor's browser write to a node on the
+        // visitor's machine.
         if headers.contains_key(header::ORIGIN) {
             return Err(Status::new(Code::PERMISSION_DENIED, "matrixkv: this port takes no requests from web pages"));
         }
@@ -110,7 +113,8 @@ impl Connection {
         let requests = Inbound::new(self.layer.shared.clone(), body, (!is_grpc).then(route.request));
         let answer = pin!(self.answer(headers, route, requests, wishes));
         let Some(timeout) = timeout else { return answer.await };
-        // etcd's Go client repeats a call that ends with DEADLINE_EXCEEDED before its own timer does, also a write.
+        // Never fail a write with `DEADLINE_EXCEEDED`: etcd's Go client retries on that code if its own timer has not
+        // expired yet.
         let late = if route.method.may_write() { Status::TIMED_OUT } else { Status::DEADLINE_EXCEEDED };
         host.within(timeout, answer).await.unwrap_or(Err(late))
     }
@@ -133,7 +137,8 @@ impl Connection {
             if wishes.needs_leader {
                 demand_leader(session.mirror())?;
             }
-            // hyper asks such a client for its body at the first read, but only before the answer has begun.
+            // hyper sends `100 Continue` on the first read of the body, but only if the response has not started. So
+            // read now.
             if headers.contains_key(header::EXPECT) {
                 requests.fill().await?;
             }
@@ -141,7 +146,8 @@ impl Connection {
             return Ok(with_type(content_type, streams::begin(session, work, wishes, self.backlog.clone())?));
         }
         let response = match self.single(headers, route, requests, wishes).await? {
-            // A write has happened by now, so its client must not hear that it was refused.
+            // Any write has already been applied, so report a lack of memory as an unknown outcome rather than a
+            // rejection.
             Single::Whole(response) => {
                 self.count(wanted_form(response, wishes), Pool::Answers).ok_or(Status::TIMED_OUT)?
             }
@@ -157,7 +163,8 @@ impl Connection {
         Ok(with_type(content_type, Body::new(StreamBody::new(stream::iter(frames)))))
     }
 
-    /// Makes a response ready to be sent, if `pool` has the memory to keep it until its client has read it.
+    /// Charges `response` to `pool` and adds it to the backlog until the client has read it. Returns `None` if the pool
+    /// is exhausted.
     fn count(&self, response: Bytes, pool: Pool) -> Option<Bytes> {
         if response.len() <= Budget::UNCOUNTED {
             return Some(response);
@@ -166,7 +173,7 @@ impl Connection {
         Some(self.backlog.track(holding(response, permit), self.layer.shared.host.now()))
     }
 
-    /// Answers a call with one request.
+    /// Handles a call that has a single request.
     async fn single(
         &self,
         headers: &HeaderMap,
@@ -192,7 +199,8 @@ impl Connection {
             }
             caller => caller?,
         };
-        // Before any wait for the cluster: until it is read, the request takes memory that is not counted.
+        // Read the request before anything waits for the cluster, because its memory is not accounted for until it has
+        // been read.
         let request = requests.only().await?;
         if route.method == Method::Status {
             return Box::pin(maintenance::status(layer, caller, route, request)).await.map(Single::Whole);
@@ -229,7 +237,8 @@ impl Connection {
             if bytes <= Budget::UNCOUNTED {
                 return Ok(Single::Finished(response));
             }
-            // A response that waited for its memory would not be counted meanwhile, so it is read again.
+            // If there is no memory, drop the response and repeat the read later. Holding it while waiting would use
+            // unaccounted memory.
             match room.take().or_else(|| self.backlog.try_room(bytes)) {
                 Some(room) => match self.count(holding(response, Box::new(room)), pool) {
                     Some(response) => return Ok(Single::Finished(response)),
@@ -246,7 +255,7 @@ impl Connection {
     }
 }
 
-/// A framed response as it is, or as JSON.
+/// Converts a framed response to JSON if the client uses the JSON gateway, and otherwise returns it unchanged.
 fn wanted_form(response: Bytes, wishes: Wishes) -> Bytes {
     let Some(fields) = wishes.json else { return response };
     let mut text = Vec::new();

@@ -1,4 +1,4 @@
-//! The sender of a request, with its keyspace.
+//! A session pairs the authenticated sender of a request with its keyspace.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,7 +13,7 @@ use crate::{
 pub(crate) struct Session {
     pub caller: Box<dyn Caller>,
     pub keyspace: Arc<Keyspace>,
-    /// The time for which a read waits for memory.
+    /// The maximum time that a read waits for memory.
     pub patience: Duration,
 }
 
@@ -26,7 +26,8 @@ impl Session {
         self.mirror().shared.header(revision)
     }
 
-    /// Ends a stream whose user was removed or changed, or has got another keyspace.
+    /// Fails if the session's user has been removed or changed, or has been given another keyspace. Streams must then
+    /// end.
     pub fn demand_current(&self) -> Result<(), Status> {
         if self.mirror().is_replaced() {
             return Err(Mirror::replaced().into());
@@ -34,12 +35,12 @@ impl Session {
         if self.caller.is_current() { Ok(()) } else { Err(Status::INVALID_TOKEN) }
     }
 
-    /// Counts a request of this kind that needs no work.
+    /// Records a request of the given `kind` in the metrics, without doing any work.
     pub async fn count(&self, kind: &'static str, key: &Bytes) -> Result<(), Status> {
         self.caller.measure(kind, key.clone(), key.len(), Box::pin(async { Ok(Bytes::new()) })).await.map(drop)
     }
 
-    /// A sync that counts as a request of this kind.
+    /// Reads the head, and records that read in the metrics as a request of the given `kind`.
     pub async fn measured_sync(&self, kind: &'static str, key: &Bytes) -> Result<Head, Status> {
         let mut head = None;
         let sync = async {

@@ -1,4 +1,5 @@
-//! The calls whose answer comes in pieces: watches, keep-alives, observers and long lists. Each runs in a task of its own.
+//! Runs the calls with a streamed response: watches, keep-alives, election observers and large range reads. Each runs
+//! in its own task.
 
 use std::sync::Arc;
 
@@ -30,16 +31,16 @@ use crate::{
     host::holding,
 };
 
-/// The job of a stream.
+/// The kind of streaming call that a task serves, with its input.
 pub(crate) enum Work {
     Watch(Inbound),
     KeepAlive(Inbound),
     Observe(LockRequest),
-    /// With its framed response without the keys.
+    /// A large range read, with its framed response that still lacks the key-value pairs.
     List(Bytes, Box<LongList>),
 }
 
-/// Begins a stream, and returns the body of its answer.
+/// Spawns the task of a streaming call, and returns the body of its HTTP response.
 pub(crate) fn begin(session: Session, work: Work, wishes: Wishes, backlog: Arc<Backlog>) -> Result<Body, Status> {
     let (shared, session) = (session.mirror().shared.clone(), Arc::new(session));
     let place = shared.stream_place()?;
@@ -68,7 +69,7 @@ pub(crate) fn begin(session: Session, work: Work, wishes: Wishes, backlog: Arc<B
             outcome = work => outcome,
         };
         if let Err(status) = outcome {
-            // The client may have gone.
+            // Ignore the error: the client may have disconnected.
             let _ = out.sender.send(Err(status)).await;
         }
     };
@@ -84,14 +85,15 @@ pub(crate) fn begin(session: Session, work: Work, wishes: Wishes, backlog: Arc<B
         };
         item.map(|item| {
             has_ended = !matches!(item, Some(Ok(_)));
-            // The status of its head is sent, so only a body that breaks off tells the client of a failure.
+            // For a single JSON document, the HTTP status has already been sent, so aborting the body is the only way
+            // to report an error.
             if is_one_document { item.map(|piece| piece.map(Frame::data)) } else { frame_of(item, wishes.json).map(Ok) }
         })
     });
     Ok(Body::new(StreamBody::new(frames)))
 }
 
-/// The frame for a response of a stream, for its failure, or for its end.
+/// Converts a stream's response, error or end into an HTTP body frame, as gRPC or as a line of JSON.
 fn frame_of(item: Option<Result<Bytes, Status>>, json: Option<&[Field]>) -> Option<Frame<Bytes>> {
     Some(match (item, json) {
         (Some(Ok(response)), None) => Frame::data(response),

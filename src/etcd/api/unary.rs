@@ -1,4 +1,4 @@
-//! The calls with one request and one response, and the stream of keep-alives.
+//! Serves the unary calls, and the stream of lease keep-alives.
 
 use std::time::Duration;
 
@@ -26,25 +26,26 @@ use crate::{
     write::routing,
 };
 
-/// A read of the newest revision begins again so often if a compaction overtakes it.
+/// The maximum number of attempts for a read of the latest revision, which is retried if a compaction overtakes it.
 const READ_TRIES: usize = 4;
-/// Keep-alives of one stream that are under way at once.
+/// The maximum number of concurrent keep-alives on one stream.
 const RENEWALS_AT_ONCE: usize = 64;
 
-/// The pause before a read that has found no memory begins again.
+/// The delay before retrying a read that could not get memory.
 pub(super) const MEMORY_PAUSE: Duration = Duration::from_millis(50);
 
-/// The answer to a range request.
+/// The result of a range request.
 pub(crate) struct Ranged {
-    /// Framed. That of a long list lacks its keys.
+    /// The framed response. If `long` is set, it lacks the key-value pairs, which are streamed afterwards.
     pub response: Bytes,
-    /// Where it counts until its client has read it.
+    /// The memory pool that the response is charged to until the client has read it.
     pub pool: Pool,
     pub long: Option<LongList>,
 }
 
 impl Session {
-    /// Runs a read on this node. It waits for memory, and one of the newest revision begins again if a compaction overtakes it.
+    /// Runs `read` on this node, and retries while there is no memory. A read of the latest revision is also retried if
+    /// a compaction overtakes it.
     pub async fn reread<T, F: Future<Output = Result<T, Error>>>(
         &self,
         txn: &TxnRequest,
@@ -68,7 +69,7 @@ impl Session {
         Err(Error::unavailable("compactions overtake this read; ask for fewer keys"))
     }
 
-    /// A draft for `txn`, which only reads.
+    /// Returns an empty draft with the rows for the read-only transaction `txn` prefetched.
     async fn draft_for(&self, txn: &TxnRequest) -> Result<Draft<'_>, Error> {
         let view = View::new(self.mirror(), self.patience);
         read_ahead(&view, txn).await?;
@@ -100,7 +101,7 @@ impl Session {
         Ok(Ranged { response: self.caller.measure(route.kind, key, bytes, answer).await?, pool, long })
     }
 
-    /// Answers any other call in the keyspace, with a framed response.
+    /// Handles a unary call on the keyspace other than `Range`, and returns the framed response.
     pub async fn call(&self, route: &Route, request: Bytes) -> Result<Bytes, Status> {
         let (bytes, mut op) = (request.len(), RequestOp::default());
         let txn = match route.method {
@@ -130,7 +131,8 @@ impl Session {
         self.demand_keys(txn)
     }
 
-    /// Runs a transaction that was a request of `method` with so many `bytes`.
+    /// Validates and runs a transaction. `method` and `bytes` are the method and the size of the client's original
+    /// request.
     pub async fn transact(&self, method: Method, txn: TxnRequest, bytes: usize) -> Result<TxnResponse, Status> {
         self.check(&txn)?;
         if !txn.may_write() {
@@ -147,6 +149,8 @@ impl Session {
         Box::pin(self.change(command)).await?.txn.ok_or(Status::TIMED_OUT)
     }
 
+    /// Runs `txn`, and returns the framed response in the message type of the key-value `method` that the client
+    /// called.
     async fn kv(&self, method: Method, txn: TxnRequest, bytes: usize) -> Result<Bytes, Status> {
         let mut response = self.transact(method, txn, bytes).await?;
         let header = self.header(response.header.take().map_or(0, |header| header.revision));
@@ -160,6 +164,7 @@ impl Session {
         })
     }
 
+    /// Sends a mutating command to the sequencer, if the caller may write.
     pub async fn change(&self, command: Command) -> Result<Reply, Status> {
         if !self.caller.may_write() {
             return Err(Status::PERMISSION_DENIED);
@@ -207,14 +212,15 @@ impl Session {
         })
     }
 
-    /// Answers each keep-alive of a stream, in order.
+    /// Serves a stream of keep-alives, and responds to them in order.
     pub async fn keep_alive(&self, requests: Inbound, out: &Outbound) -> Result<(), Status> {
         let requests = stream::unfold(requests, async |mut requests| {
             requests.next::<LeaseId>().await.transpose().map(|request| (request, requests))
         });
         let mut chunks = Box::pin(requests.ready_chunks(RENEWALS_AT_ONCE));
         while let Some(requests) = chunks.next().await {
-            // No renewal may be under way while the stream waits for its client: it may hold the read that all share.
+            // Finish all renewals before sending. A renewal suspended while the stream waits for its client could block
+            // the read of the head that all requests share.
             for response in join_all(requests.into_iter().map(|request| self.renew(request))).await {
                 out.send(response?).await?;
             }

@@ -1,4 +1,4 @@
-//! Refuses the requests that are wrong whatever the keyspace holds, by etcd's rules.
+//! Validates transactions by etcd's rules. These checks do not depend on the contents of the keyspace.
 
 use std::collections::BTreeSet;
 
@@ -8,14 +8,16 @@ use crate::format::{
     schema::{Wire, next_field},
 };
 
-/// etcd's default for the longest list of a transaction. A nested one has what its parent leaves.
+/// etcd's default limit for the number of compares, or of operations in a branch. A nested transaction gets whatever
+/// its parent leaves unused.
 const LIST_MAX: usize = 128;
-/// Compares and operations at all depths together. Two bytes on the wire take hundreds in memory.
+/// The maximum total number of compares and operations, at all nesting levels. An item of two bytes on the wire takes
+/// hundreds in memory.
 const ITEMS_MAX: usize = 8192;
-/// Levels of transactions, including the outermost one.
+/// The maximum nesting depth of transactions, including the outermost one.
 const DEPTH_MAX: usize = 32;
 
-/// Refuses an encoded transaction that would take too much memory once it is decoded.
+/// Rejects an encoded transaction that would take too much memory once decoded.
 pub(crate) fn check_size(message: &[u8]) -> Result<(), Status> {
     count_items(message, 1, &mut 0)
 }
@@ -23,7 +25,8 @@ pub(crate) fn check_size(message: &[u8]) -> Result<(), Status> {
 fn count_items(mut txn: &[u8], depth: usize, items: &mut usize) -> Result<(), Status> {
     const COMPARE: u32 = 1;
     const NESTED: u32 = 4;
-    // The decoder reports malformed bytes, but it would skip a group and decode what follows.
+    // Reject malformed bytes here instead of leaving them to the decoder, which would skip a protobuf group and decode
+    // the uncounted rest.
     let malformed = || Status::invalid("the transaction is malformed");
     if depth > DEPTH_MAX {
         return Err(Status::TOO_MANY_OPS);
@@ -44,7 +47,7 @@ fn count_items(mut txn: &[u8], depth: usize, items: &mut usize) -> Result<(), St
     Ok(())
 }
 
-/// `key_bytes` is the limit for a key.
+/// Validates a decoded transaction. `key_bytes` is the maximum length of a key.
 pub(crate) fn check(txn: &TxnRequest, key_bytes: usize) -> Result<(), Status> {
     check_items(txn, LIST_MAX, key_bytes)?;
     writes(&txn.success)?;
@@ -58,7 +61,7 @@ fn is_value_of(names: &[&str], value: i32) -> bool {
 fn check_items(txn: &TxnRequest, list_max: usize, key_bytes: usize) -> Result<(), Status> {
     let longest = txn.compare.len().max(txn.success.len()).max(txn.failure.len());
     let nested_max = list_max.checked_sub(longest).ok_or(Status::TOO_MANY_OPS)?;
-    // A list continues at its last key with one more byte.
+    // Allow one extra byte for a range, because clients continue a paginated read at the last key plus one byte.
     let check_key = |key: &[u8], range_end: &[u8]| match key.len().max(range_end.len()) {
         _ if key.is_empty() => Err(Status::EMPTY_KEY),
         bytes if bytes > key_bytes + usize::from(!range_end.is_empty()) => {
@@ -73,7 +76,7 @@ fn check_items(txn: &TxnRequest, list_max: usize, key_bytes: usize) -> Result<()
         }
     }
     for op in txn.success.iter().chain(&txn.failure) {
-        // That is etcd's text for an operation without a request.
+        // etcd reports "key not found" for an empty operation.
         match op.op().ok_or(Status::KEY_NOT_FOUND)? {
             Op::Range(range) => {
                 check_key(&range.key, &range.range_end)?;
@@ -106,14 +109,15 @@ struct Writes<'a> {
 
 impl<'a> Writes<'a> {
     fn put(&mut self, key: &'a [u8]) -> Result<(), Status> {
-        // As in etcd, a deletion of all keys from one on conflicts with nothing.
+        // As in etcd, an open-ended deletion (a `range_end` of one zero byte) conflicts with no put.
         let has =
             |(start, end): &(&[u8], &[u8])| if end.is_empty() { key == *start } else { *start <= key && key < *end };
         if self.deletes.iter().any(has) || !self.puts.insert(key) { Err(Status::DUPLICATE_KEY) } else { Ok(()) }
     }
 }
 
-/// Refuses a branch that may put a key twice, or put and delete it. The order is etcd's, and decides some cases.
+/// Returns the writes of `branch`, and rejects it if it may put a key twice, or both put and delete it. The order of
+/// the checks matches etcd's, because it affects the result in some cases.
 fn writes(branch: &[RequestOp]) -> Result<Writes<'_>, Status> {
     let mut all = Writes::default();
     for delete in branch.iter().filter_map(|op| op.request_delete_range.as_ref()) {

@@ -1,4 +1,4 @@
-//! Serves a watch stream: it passes the client's requests to a [`Stream`], and sends the responses of its rounds.
+//! Serves a watch stream: passes the client's requests to a [`Stream`], and sends the responses that it produces.
 
 use std::time::Duration;
 
@@ -10,16 +10,18 @@ use crate::{
     watch::{Next, Stream},
 };
 
-/// An idle stream has a round at this interval, in which a notification of progress may be due.
+/// The interval at which an idle watch stream wakes up to send any progress notifications that are due.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
-/// The pause after a failed read, and while there is no memory for events.
+/// The delay before retrying after a failed read, or while there is no memory for events.
 const PAUSE: Duration = Duration::from_millis(200);
-/// Requests that are taken together, if they have all arrived. They share one read of the head.
+/// The maximum number of already received watch requests that are handled as a batch, which shares one read of the
+/// head.
 const REQUESTS_AT_ONCE: usize = 256;
-/// etcd's reason for canceling a watch of keys that its user may not read. Clients compare the text.
+/// etcd's cancel reason for a watch on keys that the user may not read. Clients match on this text.
 const DENIED: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
 
-/// Serves a stream until it fails. After the last request it goes on for as long as it has a watcher.
+/// Serves a watch stream until it fails. After the client has closed its side, the stream continues as long as it has
+/// watchers.
 pub(crate) async fn serve(session: &Session, mut requests: Inbound, out: &Outbound) -> Result<(), Status> {
     let host = session.mirror().host();
     let mut stream = Stream::open(session.mirror()).await?;
@@ -53,7 +55,7 @@ pub(crate) async fn serve(session: &Session, mut requests: Inbound, out: &Outbou
     }
 }
 
-/// Takes `first` and the requests that have arrived behind it. Whether more may come.
+/// Handles `first` and any further requests that have already arrived. Returns whether the client may send more.
 async fn take(
     session: &Session,
     first: WatchRequest,
@@ -66,7 +68,8 @@ async fn take(
         let Some(next) = requests.next().now_or_never() else { break };
         has_more = next.map(|next| next.map(|request| arrived.push(request)).is_some());
     }
-    // All have arrived before the first read of the head begins, so that read serves them all.
+    // All requests of the batch arrived before the first read of the head begins, so that one read is valid for all of
+    // them.
     let mut is_synced = false;
     for request in arrived {
         match (request.create_request, request.cancel_request, request.progress_request) {
@@ -84,7 +87,8 @@ async fn take(
                 }
             }
             (None, Some(cancel), None) => stream.remove(cancel.watch_id),
-            // Kubernetes reads a revision, and then asks whether its cache has reached it.
+            // Sync first: Kubernetes reads a revision, and then requests progress to learn whether its cache has
+            // reached it.
             (None, None, Some(_)) => stream.ask_for_progress(session.mirror().sync().await?.revision),
             _ => return Err(Status::invalid("a watch request must create, cancel or ask for progress")),
         }

@@ -1,4 +1,5 @@
-//! The messages between nodes. Their field numbers never change, since builds meet in a rolling upgrade.
+//! The messages between the etcd layers of different nodes. Field numbers must never change, because different builds
+//! run side by side during a rolling upgrade.
 
 use std::collections::BTreeMap;
 
@@ -12,11 +13,12 @@ use super::{
     status::{Code, Status},
 };
 
+/// A request from one node to another, usually to the sequencer of a keyspace.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Call {
     #[prost(string, tag = 1)]
     pub keyspace: String,
-    /// Milliseconds for which the caller still waits. No write begins later.
+    /// The caller's remaining timeout, in milliseconds. No write starts after it has expired.
     #[prost(uint64, tag = 2)]
     pub timeout: u64,
     #[prost(oneof = "Command", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17")]
@@ -39,33 +41,34 @@ pub(crate) enum Command {
     TimeToLive(LeaseTimeToLiveRequest),
     #[prost(message, tag = 9)]
     Leases(Empty),
-    /// Makes sure that a sequencer runs, and waits a while for a revision after this one.
+    /// Ensures that a sequencer is running, and long-polls for a revision after the given one.
     #[prost(int64, tag = 10)]
     Follow(i64),
-    /// To any node: the URL at which it serves etcd's clients.
+    /// Requests the URL at which a node serves etcd clients. Any node can respond.
     #[prost(message, tag = 11)]
     Url(Empty),
-    /// A transaction that stands for a single put. It differs only in the order of its errors.
+    /// A single put, wrapped in a transaction. It differs from `Txn` only in which error takes precedence.
     #[prost(message, tag = 12)]
     Put(TxnRequest),
-    /// From a successor to the sequencer with this name.
+    /// Tells the sequencer with the given id to resign. Sent by its successor.
     #[prost(uint64, tag = 13)]
     Resign(u64),
-    /// To any node: the number of its watchers.
+    /// Requests a node's number of watchers per keyspace. Any node can respond.
     #[prost(message, tag = 14)]
     Watchers(Empty),
-    /// Several forwarded writes in one call.
+    /// A batch of forwarded writes.
     #[prost(message, tag = 15)]
     Writes(Writes),
-    /// To any node: start [the repair](crate::mvcc::restore).
+    /// Tells a node to start [the repair](crate::mvcc::restore) after a restore from volume snapshots.
     #[prost(message, tag = 16)]
     Repair(Empty),
-    /// Since [`matrixkv_base::types::ClusterVersion::SAFE_DEFAULTS`].
+    /// Revokes a lease for a user who is limited to key prefixes. Requires
+    /// [`matrixkv_base::types::ClusterVersion::SAFE_DEFAULTS`].
     #[prost(message, tag = 17)]
     LimitedRevoke(LimitedRevoke),
 }
 
-/// Revokes a lease, unless it has a key that begins with none of the prefixes.
+/// A request to revoke a lease, which fails if any attached key lies outside all of the prefixes.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct LimitedRevoke {
     #[prost(int64, tag = 1)]
@@ -74,7 +77,7 @@ pub(crate) struct LimitedRevoke {
     pub prefixes: Vec<Bytes>,
 }
 
-/// Writes that [travel together](crate::write::forward).
+/// Encoded writes that are [forwarded](crate::write::forward) to the sequencer in one call.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Writes {
     #[prost(bytes = "bytes", repeated, tag = 1)]
@@ -82,17 +85,17 @@ pub(crate) struct Writes {
 }
 
 impl Command {
-    /// Whether it may be sent again when its answer is lost.
+    /// Returns whether the command is safe to retry if its response is lost.
     pub fn may_repeat(&self) -> bool {
         !self.may_log() && !matches!(self, Command::Compact(_) | Command::Grant(_))
     }
 
-    /// Whether it may add keys or leases, so that a full disk refuses it.
+    /// Returns whether the command may add keys or leases, and must therefore be rejected when the disk is full.
     pub fn needs_space(&self) -> bool {
         self.may_log() && !self.only_deletes() || matches!(self, Command::Grant(_))
     }
 
-    /// Whether it adds only the history of the keys that it deletes.
+    /// Returns whether the command can only delete keys, so that it stores nothing but their deletion events.
     pub fn only_deletes(&self) -> bool {
         match self {
             Command::Txn(txn) => !txn.has(|op| matches!(op, Op::Put(_))),
@@ -100,7 +103,7 @@ impl Command {
         }
     }
 
-    /// Whether it may add to the log.
+    /// Returns whether the command may append events to the log.
     pub fn may_log(&self) -> bool {
         matches!(
             self,
@@ -109,23 +112,23 @@ impl Command {
     }
 }
 
-/// The answer to any [`Command`], with the fields that this command has.
+/// The response to any [`Command`]. Only the fields that apply to the command are set.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Reply {
-    /// Zero, or the code of a failure.
+    /// The gRPC status code of the error, or zero on success.
     #[prost(uint32, tag = 1)]
     pub code: u32,
-    /// The message of a failure, or a URL.
+    /// The error message, or the URL in response to [`Command::Url`].
     #[prost(string, tag = 2)]
     pub text: String,
     #[prost(int64, tag = 3)]
     pub revision: i64,
     #[prost(message, optional, tag = 4)]
     pub txn: Option<TxnResponse>,
-    /// The lease that was granted, or all leases.
+    /// The id of the granted lease, or the ids of all leases.
     #[prost(int64, repeated, tag = 5)]
     pub leases: Vec<i64>,
-    /// Seconds that a lease has left.
+    /// The remaining TTL of the lease, in seconds.
     #[prost(int64, tag = 6)]
     pub ttl: i64,
     #[prost(int64, tag = 7)]
@@ -134,13 +137,13 @@ pub(crate) struct Reply {
     pub keys: Vec<Bytes>,
     #[prost(message, optional, boxed, tag = 9)]
     pub head: Option<Box<Head>>,
-    /// The time that each of `leases` has left.
+    /// The remaining time of each lease in `leases`, in milliseconds.
     #[prost(uint64, repeated, tag = 10)]
     pub millis_left: Vec<u64>,
-    /// By keyspace.
+    /// The node's number of watchers, by keyspace name.
     #[prost(btree_map = "string, uint64", tag = 11)]
     pub watchers: BTreeMap<String, u64>,
-    /// Of the first [`Writes`], in order.
+    /// The encoded result of each of the [`Writes`], in order. Results at the end are missing if the call timed out.
     #[prost(bytes = "bytes", repeated, tag = 12)]
     pub outcomes: Vec<Bytes>,
 }

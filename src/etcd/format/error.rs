@@ -1,4 +1,5 @@
-//! The errors of the layer. Code branches on an outcome and a cause, and only the edges see a [`Status`].
+//! The errors of the etcd layer. Code branches on an error's outcome and cause, which are converted to a [`Status`]
+//! only for the wire.
 
 use std::{
     borrow::Cow,
@@ -7,59 +8,60 @@ use std::{
 
 use super::status::{Code, Status};
 
-/// Why some work has failed.
+/// The reason why an operation failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cause {
-    /// The revision cannot be read any more.
+    /// The revision has been compacted.
     Compacted,
     /// The revision has not been written yet.
     FutureRevision,
-    /// A put keeps the value or the lease of a key that is missing.
+    /// A put with `ignore_value` or `ignore_lease` refers to a missing key.
     KeyNotFound,
-    /// The lease was never granted, or has ended.
+    /// The lease was never granted, has expired, or was revoked.
     LeaseNotFound,
-    /// A lease has this id already.
+    /// A lease with this id already exists.
     LeaseExists,
-    /// No lease may last so long.
+    /// The requested lease TTL exceeds the maximum.
     TtlTooLarge,
-    /// The request would change a key beyond the prefixes of its user.
+    /// The request would change a key outside the user's prefixes.
     PermissionDenied,
     /// The disks are full.
     NoSpace,
-    /// Other requests have the memory.
+    /// The memory pool is exhausted by other requests.
     NoMemory,
-    /// The node has no sequencer, and may not start one.
+    /// No sequencer runs on the node, and the node may not start one.
     NoLeader,
-    /// A tool is filling or deleting the keyspace.
+    /// A restore, an import or a deletion of the keyspace is in progress.
     Closed,
-    /// The sequencer is in a long round.
+    /// The sequencer is occupied with a long-running batch of writes.
     Busy,
-    /// Another sequencer or a tool has taken over.
+    /// Another sequencer or an admin tool has taken over the keyspace.
     Deposed,
-    /// Any other trouble that passes.
+    /// Any other transient failure.
     Unavailable,
-    /// The rows of a keyspace do not fit together.
+    /// The rows of a keyspace are malformed or inconsistent with each other.
     Torn,
-    /// A refusal that a retry would meet again. Only its client needs to know more.
+    /// A permanent rejection with the given gRPC code. Only the client needs to know the exact reason.
     Refused(Code),
 }
 
+/// Whether a failed write certainly had no effect, or may have been applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outcome {
     NotDone,
     Unknown,
 }
 
-/// A failure, and whether the write that has met it may have happened.
+/// An error of the etcd layer, which also records whether the failed write may have been applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Error {
     outcome: Outcome,
     cause: Cause,
-    /// For the causes that have no status of their own.
+    /// The error message, for causes that have no fixed status in `STATUSES`.
     text: Cow<'static, str>,
 }
 
-/// The causes whose texts clients and released nodes compare.
+/// The causes that map to a fixed status. Clients and nodes of released versions match on these messages.
 const STATUSES: [(Cause, Status); 13] = [
     (Cause::Compacted, Status::COMPACTED),
     (Cause::FutureRevision, Status::FUTURE_REVISION),
@@ -77,24 +79,24 @@ const STATUSES: [(Cause, Status); 13] = [
 ];
 
 impl Error {
-    /// No answer has come, so a write may have happened, or may still happen.
+    /// The error for a missing response. A write may have been applied, or may still be applied later.
     pub const UNKNOWN: Error = Error { outcome: Outcome::Unknown, cause: Cause::Unavailable, text: Cow::Borrowed("") };
 
     fn new(cause: Cause, why: impl Display) -> Error {
         Error { text: format!("matrixkv: {why}").into(), ..cause.into() }
     }
 
-    /// It did not happen, and may be tried again.
+    /// Returns a transient error: the operation had no effect, and may be retried.
     pub fn unavailable(why: impl Display) -> Error {
         Error::new(Cause::Unavailable, why)
     }
 
-    /// It did not happen, and a retry would be in vain.
+    /// Returns a permanent error: the operation had no effect, and a retry would fail too.
     pub fn refused(code: Code, why: impl Display) -> Error {
         Error::new(Cause::Refused(code), why)
     }
 
-    /// The request exceeds a limit that etcd does not have.
+    /// Returns the error for a request that exceeds a limit which etcd itself does not have.
     pub(crate) fn exhausted(why: impl Display) -> Error {
         Error::refused(Code::RESOURCE_EXHAUSTED, why)
     }
@@ -103,22 +105,23 @@ impl Error {
         Error::new(Cause::Torn, format_args!("{what}; restore this keyspace from a backup"))
     }
 
-    /// Whether it has this cause.
+    /// Returns whether the error has the given cause.
     pub fn is(&self, cause: Cause) -> bool {
         self.cause == cause
     }
 
-    /// Whether a write may have happened in spite of it.
+    /// Returns whether the write may have been applied despite the error.
     pub fn may_have_happened(&self) -> bool {
         self.outcome == Outcome::Unknown
     }
 
-    /// Whether another try, or another node, may succeed.
+    /// Returns whether a retry, possibly on another node, may succeed.
     pub fn is_transient(&self) -> bool {
         matches!(self.cause, Cause::NoLeader | Cause::Closed | Cause::Busy | Cause::Deposed | Cause::Unavailable)
     }
 
-    /// The error in the reply of another node. Released nodes send only a status, whose text tells the outcome.
+    /// Converts the status in another node's reply back into an error. Released versions send only a status, so the
+    /// outcome is inferred from its message.
     pub(crate) fn of_reply(status: Status) -> Error {
         if status == Status::TIMED_OUT {
             return Error::UNKNOWN;

@@ -1,4 +1,4 @@
-//! gRPC on HTTP/2: the frame of a message and the trailers of a status, for the server and for the client.
+//! gRPC over HTTP/2: message framing and status trailers, shared by the server and the client.
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
@@ -15,19 +15,19 @@ use super::{
     status::{Code, Status},
 };
 
-/// Bytes before each message: a flag for compression, and the length.
+/// The length of the prefix before each gRPC message, which holds a compression flag and the message length.
 pub(crate) const PREFIX_BYTES: usize = 5;
 pub(crate) const CONTENT_TYPE: HeaderValue = HeaderValue::from_static("application/grpc");
 const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
 
 pub(crate) type Body = UnsyncBoxBody<Bytes, Infallible>;
 
-/// A byte stream of any world.
+/// A bidirectional byte stream, either real or simulated.
 pub trait Socket: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send + 'static> Socket for T {}
 
-/// Runs the tasks of a connection.
+/// Spawns the background tasks of an HTTP/2 connection.
 #[derive(Clone)]
 pub struct Spawner(pub Arc<dyn Fn(BoxFuture<'static, ()>) + Send + Sync>);
 
@@ -37,7 +37,7 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Spawner
     }
 }
 
-/// `message` behind its prefix.
+/// Encodes `message` with its gRPC length prefix.
 pub(crate) fn frame(message: &impl Message) -> Bytes {
     let mut frame = Vec::with_capacity(PREFIX_BYTES + message.encoded_len());
     frame.resize(PREFIX_BYTES, 0);
@@ -45,19 +45,20 @@ pub(crate) fn frame(message: &impl Message) -> Bytes {
     frame_in_place(frame)
 }
 
-/// Fills in the prefix of a message that follows zeros in its place.
+/// Fills in the length prefix of `frame`, which must consist of a zeroed prefix followed by the encoded message.
 pub(crate) fn frame_in_place(mut frame: Vec<u8>) -> Bytes {
     let length = frame.len() - PREFIX_BYTES;
     set_length(&mut frame, length);
     frame.into()
 }
 
-/// Writes the length of a message into the prefix with which `frame` begins.
+/// Writes `length` into the gRPC prefix at the start of `frame`.
 pub(crate) fn set_length(frame: &mut [u8], length: usize) {
     frame[1..PREFIX_BYTES].copy_from_slice(&(length as u32).to_be_bytes());
 }
 
-/// Takes the first message from `buffer`, if it has arrived whole. A long one is refused by its prefix.
+/// Removes the first message from `buffer`, if it is complete. A message longer than `bytes_max` is rejected as soon as
+/// its prefix has arrived.
 pub(crate) fn take_message(buffer: &mut BytesMut, bytes_max: usize) -> Result<Option<Bytes>, Status> {
     let Some(mut prefix) = buffer.get(..PREFIX_BYTES) else { return Ok(None) };
     if prefix.get_u8() != 0 {
@@ -75,7 +76,7 @@ pub(crate) fn take_message(buffer: &mut BytesMut, bytes_max: usize) -> Result<Op
     Ok(Some(buffer.split_to(length).freeze()))
 }
 
-/// The trailers of a call that has ended with `failure`, or well.
+/// Returns the trailers that end a call: the status `failure`, or OK if there is none.
 pub(crate) fn trailers(failure: Option<&Status>) -> HeaderMap {
     let mut trailers = HeaderMap::with_capacity(2);
     let Some(Status { code, message }) = failure else {
@@ -88,7 +89,7 @@ pub(crate) fn trailers(failure: Option<&Status>) -> HeaderMap {
     trailers
 }
 
-/// The time that the client of a call with these headers waits, if it says so.
+/// Parses the client's `grpc-timeout` header, if present.
 pub(crate) fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, Status> {
     let parse = |text: &[u8]| {
         let (unit, digits) = text.split_last()?;
@@ -105,11 +106,11 @@ pub(crate) fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, Status> {
     };
     let Some(text) = headers.get("grpc-timeout") else { return Ok(None) };
     let wrong = || Status::invalid("grpc-timeout: up to eight digits and one of H, M, S, m, u and n are valid");
-    // A timer cannot run for thousands of years, and no call lasts for one.
+    // Cap the timeout at one year. The header allows thousands of years, which a timer cannot represent.
     Ok(Some(parse(text.as_bytes()).ok_or_else(wrong)?.min(Duration::from_secs(365 * 86_400))))
 }
 
-/// The outcome that `trailers` report, if they have one.
+/// Parses the gRPC status in `trailers`. Returns `None` if there is no status.
 pub(crate) fn outcome(trailers: &HeaderMap) -> Option<Result<(), Status>> {
     let code = trailers.get("grpc-status")?.to_str().ok()?.parse().ok()?;
     let message = trailers.get("grpc-message").map_or(&[][..], HeaderValue::as_bytes);

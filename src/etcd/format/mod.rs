@@ -1,4 +1,4 @@
-//! The bytes that outlive a process: rows, the messages of clients and of nodes, and errors.
+//! The persistent and wire formats of the etcd layer: rows, client messages, messages between nodes, and errors.
 
 pub mod call;
 mod error;

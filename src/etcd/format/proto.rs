@@ -1,6 +1,7 @@
-//! The messages of etcd's v3 API, by its field numbers, so that no build needs `protoc`.
+//! The messages of etcd's v3 API. They are declared here with etcd's field numbers, so that the build needs no
+//! `protoc`.
 //!
-//! The members of a `oneof` are optional fields here, which is the same on the wire. Enums are numbers.
+//! The members of a `oneof` are declared as optional fields, which have the same encoding. Enums are plain integers.
 
 #![allow(missing_docs, reason = "the names are etcd's, and its API reference explains them")]
 
@@ -19,7 +20,7 @@ pub const ALARM_ACTIONS: &[&str] = &["GET", "ACTIVATE", "DEACTIVATE"];
 pub const SERVING_STATES: &[&str] = &["UNKNOWN", "SERVING", "NOT_SERVING"];
 pub const ALARM_TYPES: &[&str] = &["NONE", "NOSPACE", "CORRUPT"];
 
-/// Types of an [`Event`], and the filters that drop them.
+/// The [`Event`] type of a put. Watch filters use the same numbers as the event types that they drop.
 pub const PUT: i32 = 0;
 pub const DELETE: i32 = 1;
 
@@ -125,7 +126,8 @@ messages! {
         1 revision: i64 [int64],
         2 physical: bool [bool],
     }
-    // Also the response to a compaction and to a revocation, and an empty list of alarms.
+    // A response with only a header, such as that of a compaction or a lease revocation. It also encodes an empty list
+    // of alarms.
     HeaderResponse {
         1 header: Option<ResponseHeader> [message, optional],
     }
@@ -163,13 +165,13 @@ messages! {
         1 ttl as "TTL": i64 [int64],
         2 id as "ID": i64 [int64],
     }
-    // The response to a grant and to a keep-alive.
+    // The response to a lease grant or a keep-alive.
     LeaseResponse {
         1 header: Option<ResponseHeader> [message, optional],
         2 id as "ID": i64 [int64],
         3 ttl as "TTL": i64 [int64],
     }
-    // The request of a revocation and of a keep-alive, and a member of the list of leases.
+    // The request to revoke a lease or to keep it alive. Also an entry in the list of leases.
     LeaseId {
         1 id as "ID": i64 [int64],
     }
@@ -236,7 +238,7 @@ messages! {
         1 header: Option<ResponseHeader> [message, optional],
         2 members: Vec<Member> [message, repeated],
     }
-    // Also the request of a campaign, and with only a name that for the leader of an election.
+    // Also serves as the request of `Campaign` and, with only `name` set, of `Leader` and `Observe`.
     LockRequest {
         1 name: Bytes [bytes = "bytes"],
         2 lease: i64 [int64],
@@ -259,7 +261,7 @@ messages! {
         1 header: Option<ResponseHeader> [message, optional],
         2 leader: Option<LeaderKey> [message, optional],
     }
-    // Without a value also the request to resign.
+    // Also serves as the request of `Resign`, which leaves `value` unset.
     ProclaimRequest {
         1 leader: Option<LeaderKey> [message, optional],
         2 value: Bytes [bytes = "bytes"],
@@ -279,25 +281,26 @@ messages! {
 }
 
 impl ResponseHeader {
-    /// The header of a response inside a transaction, which has only its revision.
+    /// Returns a header with only the revision set, as used for the responses inside a transaction.
     pub(crate) fn at(revision: i64) -> Option<ResponseHeader> {
         Some(ResponseHeader { revision, ..ResponseHeader::default() })
     }
 }
 
 impl Event {
-    /// The key, its revision, and after a put its contents. Each event of the log has it.
+    /// Returns the event's key, its revision and, for a put, the new contents. Panics if they are missing, which is
+    /// never the case for an event from the log.
     pub(crate) fn subject(&self) -> &KeyValue {
         self.kv.as_ref().expect("the log's events are checked when they are read")
     }
 
-    /// The contents of the key after the event.
+    /// Returns the contents of the key after the event, or `None` for a deletion.
     pub(crate) fn after(&self) -> Option<&KeyValue> {
         self.kv.as_ref().filter(|_| self.kind == PUT)
     }
 }
 
-/// The member of a [`RequestOp`] that is set.
+/// The operation in a [`RequestOp`], borrowed from whichever member is set.
 #[derive(Clone, Copy)]
 pub(crate) enum Op<'a> {
     Range(&'a RangeRequest),
@@ -307,7 +310,7 @@ pub(crate) enum Op<'a> {
 }
 
 impl RequestOp {
-    /// `None` unless exactly one member is set.
+    /// Returns the operation, or `None` unless exactly one member is set.
     pub(crate) fn op(&self) -> Option<Op<'_>> {
         match (&self.request_range, &self.request_put, &self.request_delete_range, &self.request_txn) {
             (Some(range), None, None, None) => Some(Op::Range(range)),
@@ -320,23 +323,23 @@ impl RequestOp {
 }
 
 impl TxnRequest {
-    /// A transaction that only has `op`.
+    /// Returns an unconditional transaction that consists of `op`.
     pub(crate) fn of(op: RequestOp) -> TxnRequest {
         TxnRequest { success: vec![op], ..TxnRequest::default() }
     }
 
-    /// The operations of both branches.
+    /// Returns the operations of both branches.
     pub(crate) fn ops(&self) -> impl Iterator<Item = Op<'_>> {
         self.success.iter().chain(&self.failure).filter_map(RequestOp::op)
     }
 
-    /// Whether an operation of any branch, at any depth, passes `test`.
+    /// Returns whether `test` holds for any operation in either branch, including those of nested transactions.
     pub(crate) fn has(&self, test: fn(Op<'_>) -> bool) -> bool {
         self.ops().any(|op| if let Op::Txn(inner) = op { inner.has(test) } else { test(op) })
     }
 }
 
-/// The keys that `key` and `range_end` stand for; `None` if there can be none.
+/// Converts etcd's `key` and `range_end` into a key range. Returns `None` if the range is empty.
 pub(crate) fn key_range(key: &[u8], range_end: &[u8]) -> Option<KeyRange> {
     match range_end {
         [] => Some(KeyRange::of_key(key)),

@@ -1,18 +1,20 @@
-//! The rows of the keyspaces. Data folders and backups hold them, so keys and field numbers never change.
+//! The rows that store etcd keyspaces. Data directories and backups contain them, so their keys and field numbers must
+//! never change.
 //!
-//! All begin with [`RESERVED`]. A keyspace continues with `s`, its name, a zero byte and one of these:
+//! Every row key begins with [`RESERVED`]. For a keyspace, this is followed by `s`, the keyspace's name, a zero byte
+//! and one of these suffixes:
 //!
-//! | | row | contents |
+//! | suffix | row | value |
 //! |---|---|---|
-//! | `j` lease key | attachment | nothing: the key belongs to the lease; it may lag behind the log |
-//! | `k` key | current | a [`KeyValue`] without its key; it may lag behind the log |
-//! | `l` revision | log | a [`LogRow`] that ends at this revision |
-//! | `m` | head | the [`Head`]. It follows the log, so a commit usually has one shard, and one scan reads both |
-//! | `n` lease | lease | its TTL and perhaps a checkpoint, as a [`LeaseRow`] |
-//! | `o` | applier | the name of the sequencer that may write or remove any row but head and lease |
-//! | `p` revision commits number | part | events of a large revision, as a [`LogRow`] |
-//! | `q` | step | a number that the applier's writes of current rows demand, together with its name |
-//! | `q` lane | lane | the same without the name, so that many such writes can run at once |
+//! | `j` lease key | attachment | empty; records that the key is attached to the lease, and may lag behind the log |
+//! | `k` key | current | a [`KeyValue`] without its key; may lag behind the log |
+//! | `l` revision | log | the [`LogRow`] that ends at this revision |
+//! | `m` | head | the [`Head`]; sorts right after the log, so both are usually in one shard and one scan |
+//! | `n` lease | lease | a [`LeaseRow`], with the TTL and an optional checkpoint |
+//! | `o` | applier | the id of the sequencer that may write or remove rows other than the head and leases |
+//! | `p` revision commits number | part | a [`LogRow`] with some of the events of a large revision |
+//! | `q` | legacy fence | the applier's fencing token, from before there were lanes |
+//! | `q` lane | lane | the applier's fencing token; one row per lane lets many writes run concurrently |
 
 use bytes::{BufMut, Bytes};
 use matrixkv_base::types::KeyRange;
@@ -23,43 +25,45 @@ use super::{
     proto::{Event, KeyValue},
 };
 
-/// The first key of the reserved range, which reaches to the end of all keys. So the other protocols only have to end
-/// their ranges here. It is one byte longer than the highest UUID.
+/// The first key of the range reserved for the etcd layer. The range extends to the end of the key space, so other
+/// protocols only need to cap their ranges at this key. It is one byte longer than the highest UUID.
 pub const RESERVED: &[u8] = &[0xff; 17];
 
-/// The value of the row [`RESERVED`] itself, once the range is reserved.
+/// The value stored under the key [`RESERVED`] once the range has been reserved.
 pub const RESERVATION: &[u8] = b"reserved for the etcd layer, format 1";
 
-/// The shards that an applier writes at once.
+/// The number of fence rows per keyspace, and thus the number of shards that an applier can write concurrently.
 const LANES: u8 = 32;
 
-/// A restore raises the revision by so much, so that no client takes its cache for current.
+/// The amount by which a restore raises the revision, so that no client mistakes its cache for up to date.
 pub const RESTORE_RAISE: i64 = 1_000_000_000;
 
-/// Whether `key` lies in the range from [`RESERVED`] on.
+/// Returns whether `key` lies in the reserved range, which starts at [`RESERVED`].
 #[inline]
 pub fn is_reserved_key(key: &[u8]) -> bool {
     key.first() == Some(&0xff) && key.starts_with(RESERVED)
 }
 
-/// The row with the name of the user who has inherited the keyspace of the time without users. It is written once.
+/// Returns the key of the row that names the user who inherited the default keyspace, which clients used before the
+/// cluster had users. The row is written only once.
 pub fn default_owner() -> Bytes {
     [RESERVED, b"o"].concat().into()
 }
 
-/// The row with the number of the last restore from snapshots after which all keyspaces were repaired. During a repair
-/// it has a zero and a random claim instead. A cluster that was never restored lacks it.
+/// Returns the key of the restore row, which holds the number of the last restore from volume snapshots for which all
+/// keyspaces were repaired. During a repair it holds a zero followed by a random claim. The row is absent if the
+/// cluster was never restored.
 pub fn restored() -> Bytes {
     [RESERVED, b"r"].concat().into()
 }
 
-/// The rows of all keyspaces.
+/// Returns the key range that contains the rows of all keyspaces.
 pub fn keyspaces() -> KeyRange {
     KeyRange::of_prefix(&[RESERVED, b"s"].concat())
 }
 
-/// Whether this key and this value fit together as a row of a keyspace. Such a row shows that the range is reserved,
-/// also where a recovery or a rescue has lost the row that says so.
+/// Returns whether `key` and `value` form a valid row of some keyspace. Such a row proves that the range is reserved,
+/// even if a recovery or a rescue has lost the reservation row.
 pub fn is_of_keyspace(key: &[u8], value: &[u8]) -> bool {
     let Some(name) = Rows::name_in(key) else { return false };
     let Some((kind, rest)) = key[Rows::of(name).prefix.len()..].split_first() else { return false };
@@ -75,59 +79,61 @@ pub fn is_of_keyspace(key: &[u8], value: &[u8]) -> bool {
     }
 }
 
-/// The state of a keyspace. Each commit replaces it, on the condition that it is unchanged.
+/// The state of a keyspace. Each commit replaces the head with a compare-and-swap.
 #[derive(Clone, PartialEq, Message)]
 pub struct Head {
-    /// The last revision.
+    /// The latest committed revision.
     #[prost(int64, tag = 1)]
     pub revision: i64,
-    /// Earlier revisions cannot be read.
+    /// The compacted revision. Earlier revisions cannot be read.
     #[prost(int64, tag = 2)]
     pub compacted: i64,
-    /// The mark: a key without later events has its current row and its attachment.
+    /// The applied revision, also called the *mark*. The current row and the lease attachment of a key are up to date
+    /// unless the key has an event after this revision.
     #[prost(int64, tag = 3)]
     pub applied: i64,
-    /// The random name of the sequencer; zero if there is none.
+    /// The random id of the current sequencer, or zero if there is none.
     #[prost(uint64, tag = 4)]
     pub sequencer: u64,
-    /// Rises with each commit, also with one that adds no revision.
+    /// The number of commits so far, including those that added no revision.
     #[prost(uint64, tag = 5)]
     pub commits: u64,
-    /// The revision up to which the next automatic compaction goes.
+    /// The revision up to which the next automatic compaction will compact.
     #[prost(int64, tag = 6)]
     pub checkpoint: i64,
-    /// Milliseconds that sequencers have seen pass since `checkpoint` was the last revision.
+    /// The time since `checkpoint` was the latest revision, in milliseconds, as measured by the sequencers.
     #[prost(uint64, tag = 7)]
     pub checkpoint_age: u64,
-    /// Whether a tool is filling or deleting the keyspace, which serves nothing meanwhile.
+    /// Whether a restore, an import or a deletion of the keyspace is in progress. A closed keyspace serves no requests.
     #[prost(bool, tag = 8)]
     pub is_closed: bool,
-    /// A tool that has replaced the contents draws a new one, so that nodes drop what they have cached. After a
-    /// restore from snapshots it is the number of that restore.
+    /// Identifies the keyspace's contents. An admin tool that replaces them picks a new generation, which makes nodes
+    /// drop their caches. After a restore from volume snapshots, the generation is the number of that restore.
     #[prost(uint64, tag = 9)]
     pub generation: u64,
-    /// The node of the sequencer; zero if there is none.
+    /// The id of the node that runs the sequencer, or zero if there is none.
     #[prost(uint64, tag = 10)]
     pub node: u64,
-    /// The highest revision of earlier generations, which clients may have seen.
+    /// The highest revision of all earlier generations. Clients may have seen it, so a restore must continue above it.
     #[prost(int64, tag = 11)]
     pub former_revision: i64,
-    /// The random name of the clock for checkpoints; zero if there is none. A tool, a repair and a sequencer that keeps no
-    /// checkpoints all write a head without it, and so void those that are stored.
+    /// The random id of the clock that lease checkpoints refer to, or zero if there is none. Admin tools, the repair
+    /// after a restore, and sequencers with checkpoints disabled all write zero, which invalidates the stored
+    /// checkpoints.
     #[prost(uint64, tag = 12)]
     pub lease_clock: u64,
-    /// The milliseconds in which leases have run under that clock.
+    /// The reading of the lease clock: the number of milliseconds for which lease timers have run under it.
     #[prost(uint64, tag = 13)]
     pub lease_time: u64,
 }
 
 impl Head {
-    /// The state of a keyspace that has no head row.
+    /// Returns the head of a keyspace that has no head row yet.
     pub fn empty() -> Head {
         Head { revision: 1, applied: 1, ..Head::default() }
     }
 
-    /// The head with this row.
+    /// Decodes and validates a head row. A missing row yields the head of an empty keyspace.
     pub fn read(row: Option<&Bytes>) -> Result<Head, Error> {
         let Some(row) = row else { return Ok(Head::empty()) };
         let head = Head::decode(row.clone()).ok();
@@ -135,28 +141,30 @@ impl Head {
         head.filter(is_sound).ok_or_else(|| Error::torn("the head row is malformed"))
     }
 
-    /// Whether no key was ever written.
+    /// Returns whether the keyspace is open and no key was ever written to it.
     pub fn is_unused(&self) -> bool {
         self.revision == 1 && !self.is_closed
     }
 
-    /// This head, unless a tool has closed its keyspace.
+    /// Returns this head, or fails with [`Cause::Closed`] if an admin tool has closed the keyspace.
     pub(crate) fn if_open(self) -> Result<Head, Error> {
         if self.is_closed { Err(Cause::Closed.into()) } else { Ok(self) }
     }
 
-    /// Whether no sequence of commits has both heads, since one has a higher revision without more commits.
+    /// Returns whether the two heads cannot belong to the same commit history, because one has a higher revision
+    /// without having more commits.
     pub(crate) fn contradicts(&self, other: &Head) -> bool {
         self.revision != other.revision && self.revision.cmp(&other.revision) != self.commits.cmp(&other.commits)
     }
 
-    /// The highest revision that the keyspace has ever had.
+    /// Returns the highest revision that the keyspace has ever had, in any generation.
     pub fn highest_revision(&self) -> i64 {
         self.revision.max(self.former_revision)
     }
 
-    /// The head that a restored keyspace with this one gets, and the log row that leads to it. `replaced` is the
-    /// highest revision of the keyspace whose place it takes, which may stem from a restore of the same backup.
+    /// Returns the head with a raised revision that this keyspace gets when it is restored, and the log row that
+    /// bridges the gap. `replaced` is the highest revision of the keyspace being overwritten, which may itself come
+    /// from a restore of the same backup.
     pub fn raised(&self, replaced: i64) -> (Head, LogRow) {
         let revision = self.highest_revision().max(replaced) + RESTORE_RAISE;
         let (applied, commits) = (self.applied, self.commits + 1);
@@ -165,90 +173,92 @@ impl Head {
     }
 }
 
-/// The row of a lease.
+/// The stored state of a lease.
 #[derive(Clone, Copy, PartialEq, Message)]
 pub struct LeaseRow {
-    /// Seconds.
+    /// The granted TTL, in seconds.
     #[prost(int64, tag = 1)]
     pub ttl: i64,
-    /// Its id.
+    /// The lease id.
     #[prost(int64, tag = 2)]
     pub id: i64,
-    /// A keep-alive removes it before it is confirmed.
+    /// The stored expiry time, if any. A keep-alive must remove it before the keep-alive is acknowledged.
     #[prost(message, optional, tag = 3)]
     pub checkpoint: Option<Checkpoint>,
 }
 
-/// The end of a lease that is not renewed.
+/// The stored time at which a lease expires unless it is renewed. A checkpoint keeps a failover from resetting the TTL.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct Checkpoint {
-    /// It counts only under this [`Head::lease_clock`].
+    /// The id of the lease clock. The checkpoint is valid only while it equals [`Head::lease_clock`].
     #[prost(uint64, tag = 1)]
     pub clock: u64,
-    /// By [`Head::lease_time`].
+    /// The expiry time in milliseconds, on the scale of [`Head::lease_time`].
     #[prost(uint64, tag = 2)]
     pub deadline: u64,
-    /// It counts only while its rows have been taken back so often, since a restore or a recovery may have lost its removal.
+    /// A counter of the restores and recoveries that had rolled back the head or the lease row. The checkpoint is valid
+    /// only while the counter is unchanged, because a rollback may have undone the checkpoint's removal.
     #[prost(uint64, tag = 3)]
     pub rollbacks: u64,
 }
 
-/// The revisions that one commit has added.
+/// A row of the log, which holds the revisions added by one commit.
 #[derive(Clone, PartialEq, Message)]
 pub struct LogRow {
-    /// The revision before them.
+    /// The revision that precedes the first revision of this row.
     #[prost(int64, tag = 1)]
     pub after: i64,
-    /// The last of them.
+    /// The last revision of this row.
     #[prost(int64, tag = 2)]
     pub last: i64,
-    /// Their events in order, each with the contents before it. They follow those of the parts.
+    /// The events in order, each with the previous contents of its key. They come after the events in the staged parts.
     #[prost(message, repeated, tag = 3)]
     pub events: Vec<Event>,
-    /// The bounds of each part that was staged, since the events did not fit one row.
+    /// The key bounds of each staged part. Events are staged in separate part rows if they do not fit into one log row.
     #[prost(message, repeated, tag = 4)]
     pub parts: Vec<PartBounds>,
-    /// [`Head::commits`] before this commit. The keys of the parts have it, so no other attempt shares them.
+    /// The value of [`Head::commits`] before this commit. The keys of the staged parts include it, so they cannot
+    /// collide with those of another commit attempt.
     #[prost(uint64, tag = 5)]
     pub commits: u64,
 }
 
-/// A range that has all keys of a part.
+/// A key range that contains all keys of a staged part.
 #[derive(Clone, PartialEq, Message)]
 pub struct PartBounds {
-    /// Its start.
+    /// The inclusive start of the range.
     #[prost(bytes = "vec", tag = 1)]
     pub start: Vec<u8>,
-    /// Its end; empty if it has none.
+    /// The exclusive end of the range, or empty if it is unbounded.
     #[prost(bytes = "vec", tag = 2)]
     pub end: Vec<u8>,
 }
 
-/// Makes the keys of one keyspace's rows.
+/// Builds the row keys of one keyspace.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rows {
     prefix: Bytes,
 }
 
 impl Rows {
-    /// The keyspace of a user. The one that is used without users has the empty name.
+    /// Returns the key builder for the keyspace of the user `name`. The default keyspace has the empty name.
     pub fn of(name: &str) -> Rows {
         assert!(!name.contains('\0'), "the name of a user is checked when it is added");
         Rows { prefix: [RESERVED, b"s", name.as_bytes(), b"\0"].concat().into() }
     }
 
-    /// The name of the keyspace that has the row `key`.
+    /// Returns the name of the keyspace that the row `key` belongs to.
     pub fn name_in(key: &[u8]) -> Option<&str> {
         let rest = key.strip_prefix(RESERVED)?.strip_prefix(b"s")?;
         str::from_utf8(&rest[..rest.iter().position(|byte| *byte == 0)?]).ok()
     }
 
-    /// All its rows.
+    /// Returns the key range that contains all rows of the keyspace.
     pub fn all(&self) -> KeyRange {
         KeyRange::of_prefix(&self.prefix)
     }
 
-    /// Bytes by which the key of a row can be longer than the client's key.
+    /// Returns the maximum number of bytes that a row key adds to the client's key.
     pub fn overhead(&self) -> usize {
         self.prefix.len() + 1 + size_of::<i64>()
     }
@@ -262,17 +272,17 @@ impl Rows {
         key.into()
     }
 
-    /// The row that attaches `key` to `lease`.
+    /// Returns the key of the row that attaches `key` to `lease`.
     pub fn attachment(&self, lease: i64, key: &[u8]) -> Bytes {
         self.key(b'j', &[lease as u64], key)
     }
 
-    /// The current row of `key`.
+    /// Returns the key of the row that holds the current contents of `key`.
     pub fn current(&self, key: &[u8]) -> Bytes {
         self.key(b'k', &[], key)
     }
 
-    /// The current rows of the keys in `range`.
+    /// Returns the key range of the current rows for the client keys in `range`.
     pub(crate) fn current_range(&self, range: &KeyRange) -> KeyRange {
         let end = if range.end.is_empty() {
             KeyRange::of_prefix(&self.current(&[])).end
@@ -282,68 +292,70 @@ impl Rows {
         KeyRange { start: self.current(&range.start).into(), end }
     }
 
-    /// The log row that ends at `revision`.
+    /// Returns the key of the log row that ends at `revision`.
     pub fn log(&self, revision: i64) -> Bytes {
         self.key(b'l', &[revision as u64], &[])
     }
 
-    /// The head row.
+    /// Returns the key of the head row.
     pub fn head(&self) -> Bytes {
         self.key(b'm', &[], &[])
     }
 
-    /// The row of a lease.
+    /// Returns the key of the row of the lease `id`.
     pub fn lease(&self, id: i64) -> Bytes {
         self.key(b'n', &[id as u64], &[])
     }
 
-    /// The attachments and the current rows.
+    /// Returns the key range of all lease attachments and current rows.
     pub(crate) fn keys(&self) -> KeyRange {
         KeyRange { start: self.prefix.to_vec(), end: self.log(0).into() }
     }
 
-    /// The rows of the log, and its parts.
+    /// Returns the key ranges of the log rows and of the staged parts.
     pub(crate) fn history(&self) -> [KeyRange; 2] {
         b"lp".map(|kind| KeyRange::of_prefix(&self.key(kind, &[], &[])))
     }
 
-    /// The rows of all leases.
+    /// Returns the key range of all lease rows.
     pub fn leases(&self) -> KeyRange {
         KeyRange::of_prefix(&self.key(b'n', &[], &[]))
     }
 
-    /// The row that names the applier.
+    /// Returns the key of the applier row, which holds the id of the sequencer that may apply the log.
     pub fn applier(&self) -> Bytes {
         self.key(b'o', &[], &[])
     }
 
-    /// The row that the applier's transactions demand in a cluster without lanes.
+    /// Returns the key of the single fence row that appliers used before there were lanes. It is also the prefix of the
+    /// lanes' keys.
     pub fn step(&self) -> Bytes {
         self.key(b'q', &[], &[])
     }
 
-    /// The rows of the lanes.
+    /// Returns the keys of the applier's fence rows, one for each lane.
     pub fn lanes(&self) -> impl Iterator<Item = Bytes> {
         (0..LANES).map(|lane| self.key(b'q', &[], &[lane]))
     }
 
-    /// A part of the attempt to commit on the head with this revision and count of commits.
+    /// Returns the key of the staged part `number` of a commit attempt. `revision` and `commits` are those of the head
+    /// on which the attempt is based.
     pub fn part(&self, revision: i64, commits: u64, number: usize) -> Bytes {
         self.key(b'p', &[revision as u64, commits, number as u64], &[])
     }
 }
 
-/// The value of the current row of `kv`.
+/// Encodes `kv` as the value of its current row.
 pub fn current_value(kv: &KeyValue) -> Bytes {
     KeyValue { key: Bytes::new(), ..kv.clone() }.encode_to_vec().into()
 }
 
-/// The value of the row of a lease.
+/// Encodes the value of a lease row without a checkpoint.
 pub fn lease_value(id: i64, ttl: i64) -> Bytes {
     LeaseRow { id, ttl, checkpoint: None }.encode_to_vec().into()
 }
 
-/// The value of a row that has one number, such as the applier row.
+/// Encodes the value of a row that holds a single number, such as the applier row.
 pub(crate) fn number_value(number: u64) -> Bytes {
     Bytes::copy_from_slice(&number.to_be_bytes())
 }

@@ -1,20 +1,20 @@
-//! Declares a message once, for protobuf and for JSON: `prost` derives its codec, and [`crate::api::json`] reads its table
-//! of fields.
+//! Declares each message once for both protobuf and JSON. `prost` derives the protobuf codec, and [`crate::api::json`]
+//! uses the generated table of fields.
 
 use bytes::Bytes;
 
-/// A field of a message.
+/// Describes a field of a protobuf message.
 pub(crate) struct Field {
     pub number: u32,
-    /// The name in etcd's files, which JSON uses too.
+    /// The field's name in etcd's `.proto` files, which is also its JSON name.
     pub name: &'static str,
     pub kind: Kind,
     pub is_repeated: bool,
-    /// Of an enum: the names of its values, from zero.
+    /// The names of an enum field's values, indexed by number. Empty for other fields.
     pub values: &'static [&'static str],
 }
 
-/// The type of a field.
+/// The protobuf type of a field.
 #[derive(Clone, Copy)]
 pub(crate) enum Kind {
     Signed,
@@ -23,11 +23,11 @@ pub(crate) enum Kind {
     Bool,
     Bytes,
     Text,
-    /// A function, since transactions contain themselves.
+    /// A nested message. Its fields are behind a function, because transactions are recursive.
     Message(fn() -> &'static [Field]),
 }
 
-/// A Rust type that a field can have.
+/// Maps a Rust type to the protobuf type of a field.
 pub(crate) trait Shape {
     const KIND: Kind;
     const IS_REPEATED: bool = false;
@@ -47,7 +47,8 @@ impl<T: Shape> Shape for Vec<T> {
     const IS_REPEATED: bool = true;
 }
 
-/// Each field is `NUMBER name [as "JSON name"]: Type [attributes of prost] [in NAMES_OF_AN_ENUM],`.
+/// Declares protobuf messages. The syntax of a field is
+/// `NUMBER name [as "JSON name"]: Type [prost attributes] [in ENUM_VALUE_NAMES],`.
 macro_rules! messages {
     ($($message:ident {
         $($number:tt $field:ident $(as $json:literal)?: $outer:ident $(<$inner:ident>)? [$($prost:tt)*] $(in $values:ident)?,)*
@@ -77,13 +78,13 @@ macro_rules! messages {
 }
 pub(crate) use messages;
 
-/// The value of a field on the wire.
+/// The value of a field in the protobuf wire format.
 pub(crate) enum Wire<'a> {
     Number(u64),
     Bytes(&'a [u8]),
 }
 
-/// Takes the next field from `message`, without decoding what it contains. `None` if the bytes are malformed.
+/// Splits the next field off `message`, without decoding nested messages. Returns `None` if the bytes are malformed.
 pub(crate) fn next_field<'a>(message: &mut &'a [u8]) -> Option<(u32, Wire<'a>)> {
     use prost::encoding::{WireType, decode_key, decode_varint};
     let (number, wire_type) = decode_key(message).ok()?;

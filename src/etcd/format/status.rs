@@ -1,10 +1,11 @@
-//! Errors as gRPC reports them. Clients compare codes and texts, so those that etcd has are etcd's.
+//! gRPC status codes and messages. Clients match on both, so every error that also exists in etcd uses etcd's exact
+//! text.
 
 #![allow(missing_docs, reason = "the names of the codes are gRPC's, and each text explains its constant")]
 
 use std::borrow::Cow;
 
-/// A status code of gRPC.
+/// A gRPC status code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Code(pub u8);
 
@@ -22,7 +23,7 @@ impl Code {
     pub const DATA_LOSS: Code = Code(15);
     pub const UNAUTHENTICATED: Code = Code(16);
 
-    /// The status with which the JSON gateway answers.
+    /// Returns the HTTP status that the JSON gateway uses for this code.
     pub(crate) fn http(self) -> u16 {
         match self {
             Code::INVALID_ARGUMENT | Code::FAILED_PRECONDITION | Code::OUT_OF_RANGE => 400,
@@ -38,8 +39,9 @@ impl Code {
     }
 }
 
-/// Why a call has failed. A server answers [`Status::TIMED_OUT`] if a write may have happened. After any other status
-/// of a server it did not happen, except that a candidate for a lock or an election may have got its key.
+/// The gRPC status of a failed call. A server responds with [`Status::TIMED_OUT`] if a write may have been applied. Any
+/// other status from a server means that the write had no effect, except that a candidate for a lock or an election may
+/// have created its key.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct Status {
@@ -92,12 +94,12 @@ impl Status {
         Status { code, message: message.into() }
     }
 
-    /// It did not happen, and may be tried again.
+    /// Returns the status of a request that had no effect and may be retried.
     pub fn unavailable(why: impl std::fmt::Display) -> Status {
         Status::new(Code::UNAVAILABLE, format!("matrixkv: {why}"))
     }
 
-    /// The request is wrong in a way for which etcd has no text.
+    /// Returns the status of an invalid request for which etcd has no predefined message.
     pub fn invalid(why: impl std::fmt::Display) -> Status {
         Status::new(Code::INVALID_ARGUMENT, format!("matrixkv: {why}"))
     }

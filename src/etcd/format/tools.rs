@@ -1,13 +1,14 @@
-//! Adapts the transactions of tools to rows that their release may not know.
+//! Adapts the transactions of admin tools to fence rows that an older release of the tool may not know about.
 
 use matrixkv_base::wire::{Edit, Program, Step, Ttl};
 
 use super::rows::Rows;
 
-/// Extends a tool's `program` so that no applier outlasts it.
+/// Extends an admin tool's `program` so that it fences off all running appliers.
 ///
-/// A tool closes a keyspace by removing its applier row. Writes in a lane do not demand that row, so the lanes must go
-/// at the same moment. And a copy of a lane from a backup would let a late write of that time pass again.
+/// A tool closes a keyspace by removing its applier row. Writes in a lane are not conditional on that row, so the
+/// lanes' fence rows must be removed in the same transaction. Fence rows are also never restored from a backup, because
+/// an old token would let a delayed write from that time succeed.
 pub fn fence_appliers(mut program: Program) -> Program {
     let mut lanes = Vec::new();
     for step in &mut program.then {

@@ -1,11 +1,11 @@
-//! Counts the memory of requests and answers.
+//! Accounts for the memory of requests and responses.
 
 use bytes::Bytes;
 
 use super::{Host, Permit, Pool};
 use crate::format::{Cause, Error};
 
-/// Bytes that grow with a request or an answer, and count in a pool until this is dropped.
+/// Tracks the growing size of a request or response, and charges it to a memory pool until the budget is dropped.
 pub(crate) struct Budget<'a> {
     host: &'a dyn Host,
     pool: Pool,
@@ -16,13 +16,14 @@ pub(crate) struct Budget<'a> {
 }
 
 impl<'a> Budget<'a> {
-    /// Fewer bytes need not be counted: their call needs more memory.
+    /// The number of bytes that are not charged to the pool, because the call's fixed overhead is larger anyway.
     pub const UNCOUNTED: usize = 4 << 10;
 
     pub fn new(host: &'a dyn Host, pool: Pool, bytes_max: usize) -> Budget<'a> {
         Budget { host, pool, bytes: 0, bytes_max, taken: Self::UNCOUNTED, permits: Vec::new() }
     }
 
+    /// Charges `bytes` more. Fails if the total exceeds the budget's limit, or if the pool is exhausted.
     pub fn take(&mut self, bytes: usize) -> Result<(), Error> {
         self.bytes += bytes;
         if self.bytes > self.bytes_max {
@@ -30,7 +31,7 @@ impl<'a> Budget<'a> {
             return Err(Error::exhausted(format_args!("{why}; ask for fewer keys, or for no values")));
         }
         if self.bytes > self.taken {
-            // Steps of an eighth keep the permits few.
+            // Reserve an extra eighth, to keep the number of permits small.
             let more = (self.bytes + self.bytes / 8).min(self.bytes_max) - self.taken;
             self.permits.push(self.host.memory(self.pool, more).ok_or(Cause::NoMemory)?);
             self.taken += more;
@@ -38,18 +39,18 @@ impl<'a> Budget<'a> {
         Ok(())
     }
 
-    /// The bytes count until these are dropped.
+    /// Returns the permits, which keep the memory charged until they are dropped.
     pub fn into_permits(self) -> Vec<Permit<'static>> {
         self.permits
     }
 
-    /// Later calls of [`Self::take`] may use these bytes again.
+    /// Releases `bytes` for reuse by later calls of [`Self::take`]. They stay charged to the pool.
     pub fn give_back(&mut self, bytes: usize) {
         self.bytes -= bytes;
     }
 }
 
-/// `bytes`, which keep `permit` until they are written and dropped.
+/// Attaches `permit` to `bytes`, so that the permit is held until the bytes have been sent and dropped.
 pub(crate) fn holding(bytes: Bytes, permit: Permit<'static>) -> Bytes {
     struct Held(Bytes, #[expect(dead_code, reason = "it is kept for its drop")] Permit<'static>);
     impl AsRef<[u8]> for Held {

@@ -1,4 +1,4 @@
-//! The limits of the layer.
+//! The limits of the etcd layer.
 
 use std::time::Duration;
 
@@ -7,52 +7,55 @@ use matrixkv_base::{
     threshold::{Threshold, threshold},
 };
 
-/// Bytes of events in one row of the log, and of rows in one page or one transaction of the applier.
+/// The maximum size of the events in one log row, and of the rows in one page or in one transaction of the applier.
 const PART_BYTES: Threshold<usize> = threshold!("etcd-part-bytes", 2 << 20);
-/// Rows of one page.
+/// The maximum number of rows in one page of a scan.
 pub(crate) const PAGE_ROWS: Threshold<usize> = threshold!("etcd-page-rows", 1000);
-/// Bytes of the log that a node keeps in memory, for all keyspaces together.
+/// The maximum size of the log tails that a node keeps in memory, summed over all keyspaces.
 const TAIL_BYTES: Threshold<usize> = threshold!("etcd-tail-bytes", 32 << 20);
-/// etcd's default for the longest write.
+/// etcd's default limit for the size of a write request.
 pub const REQUEST_BYTES: usize = 3 << 19;
-/// Bytes of an event beside its keys and values, with room to spare.
+/// An upper bound for the size of an encoded event, excluding its keys and values.
 const EVENT_OVERHEAD: usize = 256;
-/// Bytes of `memory-max` for each lease that a keyspace may have.
+/// A keyspace may have one lease for every this many bytes of `memory-max`.
 const MEMORY_FOR_A_LEASE: usize = 4 << 10;
 
-/// The limits of the layer, which follow from those of the node.
+/// The limits and settings of the etcd layer, derived from the node's configuration.
 pub(crate) struct Limits {
+    /// The time allowed for one request.
     pub deadline: Duration,
-    /// The version of etcd that clients are told.
+    /// The etcd version that is reported to clients.
     pub version: String,
-    /// Of this node; zero if only clients compact.
+    /// This node's retention period for automatic compaction. Zero means that only clients compact.
     pub retention: Duration,
-    /// Whether a sequencer on this node stores the time that long leases have left.
+    /// Whether a sequencer on this node persists lease checkpoints, which preserve the remaining TTL of long leases.
     pub has_checkpoints: bool,
-    /// Of a row.
+    /// The maximum length of a row key.
     pub key_bytes: usize,
-    /// Of a write. Its event, with the value before it, fits one row.
+    /// The maximum size of a write request. It ensures that the event, including the previous value, fits into one row.
     pub request_bytes: usize,
+    /// The size limit for the events of one log row or staged part, and for one page of rows.
     pub part_bytes: usize,
+    /// The memory for the cached log tails of all keyspaces together.
     pub tail_bytes: usize,
-    /// Of the keys that the node caches, for all keyspaces together.
+    /// The memory for the key caches of all keyspaces together.
     pub cache_bytes: usize,
-    /// Of the history that deletions may add on a full disk until the next compaction, for all keyspaces together.
+    /// The amount of history that deletions may add to a full disk between two compactions, for all keyspaces together.
     pub reserve_bytes: usize,
-    /// Of the answer to a read, and of the events that one revision has for one watcher.
+    /// The maximum size of a read response, and of the events that one revision delivers to one watcher.
     pub answer_bytes: usize,
-    /// Of the answer to a write, which may pass from node to node.
+    /// The maximum size of a write response, which may have to be forwarded between nodes.
     pub write_answer_bytes: usize,
-    /// Of one keyspace.
+    /// The maximum number of leases per keyspace.
     pub leases: usize,
-    /// Of the node, which may have as many streams.
+    /// The maximum number of watchers on the node. The same limit applies to streams.
     pub watchers: usize,
 }
 
 impl Limits {
     pub fn new(config: &Config) -> Limits {
         let limits = &config.limits;
-        // The rest of an entry is for the head and for the rows of leases.
+        // Leave a quarter of a raft entry for the head and the lease rows.
         let row_bytes = limits.value_bytes_max.min(config.raft.max_entry_bytes as usize / 4 * 3);
         let memory = limits.inbox_bytes_max().saturating_mul(8);
         Limits {
@@ -65,7 +68,8 @@ impl Limits {
             part_bytes: PART_BYTES.get().min(row_bytes / 2).min(memory / 64),
             tail_bytes: TAIL_BYTES.get().min(memory / 16),
             cache_bytes: TAIL_BYTES.get().min(memory / 32),
-            // With its copies in the raft log and the journal, it stays far from the half that a compaction needs.
+            // Even with its copies in the raft log and the WAL, this stays well below the half of the reserve that a
+            // compaction needs.
             reserve_bytes: usize::try_from(limits.disk_reserve / 16).unwrap_or(usize::MAX),
             answer_bytes: limits.bodies_bytes_max(),
             write_answer_bytes: limits.bodies_bytes_max().min(limits.queue_bytes_max() as usize / 2),
@@ -74,7 +78,7 @@ impl Limits {
         }
     }
 
-    /// Bytes of any message of a client. A longer one is refused unread.
+    /// Returns the maximum size of any client message. A larger message is rejected without being read.
     pub fn message_bytes(&self) -> usize {
         REQUEST_BYTES + (512 << 10)
     }

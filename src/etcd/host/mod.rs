@@ -1,4 +1,5 @@
-//! All that the layer needs of a node. The traits are objects, so the layer is compiled once for all worlds.
+//! The interfaces through which the etcd layer uses its node. They are used as trait objects, so the layer is compiled
+//! only once for both the server and the simulator.
 
 mod budget;
 mod limits;
@@ -21,101 +22,106 @@ pub use self::{
     storage::{Queue, Recency, Recent, RowPage, Scan, Space, Storage},
 };
 
-/// The outcome of a request.
+/// A boxed future that resolves to the result of a request.
 pub type Pending<'a, T, E = Error> = BoxFuture<'a, Result<T, E>>;
 
-/// Memory or a place among the requests in flight, until it is dropped.
+/// A guard that holds memory, or a slot among the in-flight requests, until it is dropped.
 pub type Permit<'a> = Box<dyn Send + Sync + 'a>;
 
-/// A node.
+/// The services that a node provides to the etcd layer: time, tasks, memory, cluster metadata and calls to other nodes.
 pub trait Host: Send + Sync + 'static {
-    /// Its monotonic clock.
+    /// Returns the current time of the node's monotonic clock.
     fn now(&self) -> Instant;
     /// Resolves after `duration`.
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()>;
-    /// Runs `task` until it ends or the node dies.
+    /// Runs `task` in the background until it completes or the node exits.
     fn spawn(&self, name: &'static str, task: BoxFuture<'static, ()>);
-    /// Lets the tasks run that are ready, so that the caller finds their requests at once.
+    /// Yields to the other runnable tasks, so that the caller can process their requests in one batch.
     fn let_others_run(&self) -> BoxFuture<'_, ()>;
-    /// A random number other than zero.
+    /// Returns a random non-zero number.
     fn random(&self) -> u64;
     /// Resolves when the node shuts down.
     fn stopped(&self) -> BoxFuture<'_, ()>;
-    /// Whether no shard has answered this node for longer than an election takes.
+    /// Returns whether this node has had no response from any shard for longer than an election takes.
     fn is_cut_off(&self) -> bool;
-    /// Whether the shard of `key` has lacked its majority within the last `period`, and only because disks stood still.
+    /// Returns whether the shard of `key` lacked a quorum within the last `period`, solely because of stalled disks.
     fn has_waited_for_disks(&self, key: &[u8], period: Duration) -> bool;
-    /// Whether the node has begun to shut down. It may still serve until [`Self::stopped`].
+    /// Returns whether the node has begun to shut down. It may keep serving until [`Self::stopped`] resolves.
     fn is_stopping(&self) -> bool;
-    /// Fails if a load balancer should send no requests to this node.
+    /// Fails if a load balancer should not send requests to this node.
     fn readiness(&self) -> Pending<'_, ()>;
-    /// Takes bytes of `memory-max`, if the pool has them.
+    /// Reserves `bytes` from one of the pools of `memory-max`. Returns `None` if the pool is exhausted.
     fn memory(&self, pool: Pool, bytes: usize) -> Option<Permit<'static>>;
-    /// Reports to the metrics that watchers have come or gone, and that events were sent.
+    /// Updates the metrics with a change in the number of watchers, and with the number of events sent.
     fn count_watches(&self, watchers: i64, events: u64);
 
     /// Fails until this node has registered with Prophet.
     fn demand_registered(&self) -> Result<(), Error>;
-    /// A number that is higher after each restore of the cluster from snapshots, or zero. It is final once this node has
-    /// read a row.
+    /// Returns a number that increases with each restore of the cluster from volume snapshots, or zero if there was
+    /// none. The number is final once this node has read a row.
     fn restored(&self) -> u64;
-    /// How often a recovery from a lost majority has taken the row `key` back, as of this node's last access to its shard.
+    /// Returns how many times a recovery from quorum loss has rolled back the row `key`, as of this node's last access
+    /// to its shard. Returns `None` if the shard's route is unknown.
     fn recoveries(&self, key: &[u8]) -> Option<u64>;
-    /// Whether the range of the layer is reserved. Until it is, its keys are those of other clients.
+    /// Returns whether the layer's key range is reserved. Until it is, keys in that range belong to other clients.
     fn is_reserved(&self) -> Pending<'_, bool>;
-    /// Reserves that range for good, if the cluster has the version and no key lies in the range.
+    /// Reserves the layer's key range permanently. Fails if the cluster version is too old, or if the range contains
+    /// keys.
     fn reserve(&self) -> Pending<'_, ()>;
-    /// The ids of the nodes whose full disks keep a shard of the layer from taking writes, by their last heartbeats.
+    /// Returns the ids of the nodes whose full disks block writes to a shard of the layer, based on their last
+    /// heartbeats.
     fn full_nodes(&self) -> Vec<u64>;
 
-    /// The ids of the cluster and of this node.
+    /// Returns the cluster id and this node's id.
     fn identity(&self) -> (u64, u64);
-    /// The nodes of the cluster.
+    /// Returns the nodes of the cluster.
     fn nodes(&self) -> Vec<Node>;
-    /// The id of the node that leads the shard of `key`, as far as this node knows. After `failures` wrong guesses it
-    /// may name another replica.
+    /// Returns the id of the node believed to lead the shard of `key`. `failures` is the number of wrong guesses so
+    /// far. If it is not zero, the result may be another replica.
     fn leader_of(&self, key: &[u8], failures: usize) -> Option<u64>;
-    /// Whether this node leads the shard of `key`, and its own replica has served a linearizable read that began at `time`
-    /// or later.
+    /// Returns whether this node leads the shard of `key`, and its replica has served a linearizable read that began at
+    /// or after `time`.
     fn has_led_since(&self, key: &[u8], time: Instant) -> bool;
-    /// A number that changes when this node gets the leadership of a shard of the layer. It is zero while it has none.
+    /// Returns a number that changes whenever this node becomes the leader of one of the layer's shards. It is zero
+    /// while the node leads none of them.
     fn leaderships(&self) -> u64;
-    /// The time to wait for an answer that takes up to `usual` between near nodes.
+    /// Extends the timeout `usual`, which suits nearby nodes, to allow for the network latency of this cluster.
     fn patience(&self, usual: Duration) -> Duration;
-    /// Passes `message` to [`crate::Layer::answer`] on another node, at most once. Only a node whose
-    /// [`Self::demand_version`] has succeeded, or that was called itself, knows that all others understand it.
+    /// Delivers `message` to [`crate::Layer::answer`] on another node, at most once, and returns the response.
     fn call(&self, node: u64, message: Bytes, timeout: Duration) -> Pending<'_, Bytes>;
 }
 
 /// A node of the cluster.
 pub struct Node {
-    /// Its store.
+    /// The id of the node's store.
     pub id: u64,
-    /// Its name.
+    /// The node's name.
     pub name: String,
-    /// Where the other nodes send it the messages of raft, as a URL.
+    /// The node's raft address, as a URL.
     pub peer_url: String,
-    /// Where it serves etcd's clients, if it has told the cluster; empty if it has no such port.
+    /// The URL at which the node serves etcd clients. Empty if it has no etcd port, and `None` if it has not announced
+    /// that yet.
     pub url: Option<String>,
-    /// Its `auto-compaction-retention`, if it has that port and has told the cluster.
+    /// The node's `auto-compaction-retention`, if it has an etcd port and has announced the setting.
     pub retention: Option<Duration>,
 }
 
-/// A part of `memory-max`.
+/// One of the memory pools into which `memory-max` is divided.
 #[derive(Clone, Copy)]
 pub enum Pool {
-    /// For requests that are not done.
+    /// Memory for in-flight requests.
     Requests,
-    /// For answers that their clients have not read.
+    /// Memory for responses that clients have not read yet.
     Answers,
-    /// The same for lists, which must leave a quarter of that pool to the other answers unless it is all free.
+    /// Memory for the responses to range reads. It comes from the pool of [`Self::Answers`], but must leave a quarter
+    /// of that pool for other responses unless the pool is entirely unused.
     Lists,
-    /// For events that their watchers have not read, and for long lists.
+    /// Memory for events that watchers have not read yet, and for large range responses that are streamed.
     Events,
 }
 
 impl dyn Host {
-    /// The output of `work`, unless it takes longer than `timeout`.
+    /// Runs `work` and returns its output, or `None` if it takes longer than `timeout`.
     pub(crate) async fn within<T>(&self, timeout: Duration, work: impl Future<Output = T>) -> Option<T> {
         match select(pin!(work), self.sleep(timeout)).await {
             Either::Left((output, _)) => Some(output),

@@ -1,4 +1,4 @@
-//! The rows of the cluster, as the layer reads and writes them.
+//! The interface through which the etcd layer reads and writes rows in the cluster.
 
 use std::ops::Range;
 
@@ -10,59 +10,61 @@ use matrixkv_base::{
 
 use super::Pending;
 
-/// Ascending rows, and the start of the next page if there may be one.
+/// A page of rows in ascending key order, and the start key of the next page if more rows may follow.
 pub type RowPage = (Vec<(Bytes, Bytes)>, Option<Bytes>);
 
-/// A request for the first rows of a range.
+/// A request to read the first rows of a key range.
 #[derive(Clone)]
 pub struct Scan {
-    /// Their keys.
+    /// The key range to scan.
     pub range: KeyRange,
-    /// Whether they have values.
+    /// Whether to return values, or only keys.
     pub detail: ScanDetail,
-    /// Their number at most.
+    /// The maximum number of rows to return.
     pub rows_max: usize,
-    /// Their bytes at most, about.
+    /// The approximate maximum size of the returned rows.
     pub bytes_max: usize,
-    /// Where it waits while a store has many scans.
+    /// The queue in which the scan waits if the store is busy with other scans.
     pub queue: Queue,
 }
 
-/// The queues of costly scans take turns.
+/// The queue in which an expensive scan waits at a store. Stores serve the queues in turn, for fairness.
 #[derive(Clone, Copy)]
 pub enum Queue {
-    /// It does not wait. That is for the read of the head, which each request needs, and which is mostly short.
+    /// The scan bypasses the queues. Used to read the keyspace head, which every request needs and which is usually
+    /// cheap.
     None,
-    /// That of the node's own work, such as its sequencers.
+    /// The queue for the node's own work, such as that of its sequencers.
     Node,
-    /// That of the clients of the keyspace with this number.
+    /// The queue for the clients of the keyspace with the given number.
     Clients(u64),
 }
 
-/// How old the rows of a read may be. A replica has all that was committed before a linearizable read of it began.
+/// The staleness bound for a read from the local replica. Once a replica has served a linearizable read, it has every
+/// write that was committed before that read began.
 #[derive(Clone, Copy)]
 pub struct Recency {
-    /// The last such read of the replica must have begun after this time.
+    /// The replica's last linearizable read must have begun after this time.
     pub required: Instant,
-    /// Unless it has begun after this one too, the next is made in the background.
+    /// If the replica's last linearizable read did not begin after this time, a new one is started in the background.
     pub wanted: Instant,
 }
 
-/// Rows that may be older than the request for them.
+/// The result of a read that may be stale, along with a bound on its staleness.
 pub struct Recent<T> {
-    /// What was read.
+    /// The rows that were read.
     pub rows: T,
-    /// They have all that was committed before this time; `None` if they were read linearizably.
+    /// The rows reflect every write that was committed before this time. `None` if the read was linearizable.
     pub as_of: Option<Instant>,
 }
 
 impl Scan {
-    /// A scan of the node itself, with values.
+    /// Returns a scan for keys and values, in the queue for the node's own work.
     pub(crate) fn values(range: KeyRange, rows_max: usize, bytes_max: usize) -> Scan {
         Scan { range, detail: ScanDetail::Values, rows_max, bytes_max, queue: Queue::Node }
     }
 
-    /// The same without values.
+    /// Returns a scan for keys only, in the queue for the node's own work.
     pub(crate) fn keys(range: KeyRange, rows_max: usize, bytes_max: usize) -> Scan {
         Scan { detail: ScanDetail::Keys, ..Scan::values(range, rows_max, bytes_max) }
     }
@@ -72,31 +74,34 @@ impl Scan {
     }
 }
 
-/// The shards of a cluster.
+/// Reads and writes rows in the shards of the cluster.
 pub trait Storage: Send + Sync + 'static {
-    /// Reads a row, linearizably.
+    /// Reads one row linearizably.
     fn get(&self, key: Bytes) -> Pending<'_, Option<Bytes>>;
-    /// Reads rows in order. Each is read linearizably, but not all at one moment.
+    /// Reads rows in key order. Each row is read linearizably, but the scan as a whole is not atomic.
     fn scan(&self, scan: Scan) -> Pending<'_, RowPage>;
-    /// As [`Self::get`], but without a round trip if this node has a replica that is recent enough.
+    /// Reads one row from the local replica if that satisfies `recency`, which saves a round trip. Otherwise behaves
+    /// like [`Self::get`].
     fn get_recent(&self, key: Bytes, recency: Recency) -> Pending<'_, Recent<Option<Bytes>>>;
-    /// The same for [`Self::scan`].
+    /// Scans the local replica if that satisfies `recency`, which saves a round trip. Otherwise behaves like
+    /// [`Self::scan`].
     fn scan_recent(&self, scan: Scan, recency: Recency) -> Pending<'_, Recent<RowPage>>;
-    /// The bytes of the rows in `range`. It reads no values.
+    /// Returns the total size of the rows in `range`, in bytes, without reading their values.
     fn size(&self, range: KeyRange) -> Pending<'_, u64>;
-    /// The number of the rows in `range`.
+    /// Returns the number of rows in `range`.
     fn count(&self, range: KeyRange) -> Pending<'_, u64>;
-    /// Runs a transaction. It fails with [`crate::Cause::NoSpace`] if the disks lack that kind of `space`.
+    /// Runs a transaction. Fails with [`crate::Cause::NoSpace`] if the disk space that `space` allows is used up.
     fn transact(&self, program: Program, space: Space) -> Pending<'_, Ran>;
-    /// The places of ascending `rows`, in one range for each shard, as far as this node knows.
+    /// Groups the sorted `rows` by shard, using this node's cached routes. Returns one range of indexes for each shard.
     fn by_shard(&self, rows: &[(Bytes, Edit)]) -> Vec<Range<usize>>;
 }
 
-/// The space on the disks that a transaction may take. One that only removes rows always has the reserve.
+/// The disk space that a transaction may use. A transaction that only removes rows may always use the reserve.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Space {
-    /// That beyond `limits.disk-reserve`.
+    /// Only the free space beyond `limits.disk-reserve`.
     Free,
-    /// Half of the reserve too. It is for the writes that lead to free space: deletions, and all that a compaction needs.
+    /// The free space and half of the reserve. Used for writes that eventually free space: deletions, and everything
+    /// that a compaction depends on.
     Reserve,
 }

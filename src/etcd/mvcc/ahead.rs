@@ -1,4 +1,5 @@
-//! Reads the rows that a request will probably need, before its head. A wrong guess only costs a round trip.
+//! Prefetches the rows that a request will probably need, before the head is read. A wrong guess only costs an extra
+//! round trip.
 
 use std::{borrow::Cow, collections::BTreeMap};
 
@@ -11,12 +12,14 @@ use crate::format::{
     proto::{Compare, Op, RangeRequest, TxnRequest},
 };
 
-/// Keys that are read at once.
+/// The maximum number of individual keys to prefetch, all concurrently.
 const KEYS_AT_ONCE: usize = 128;
 
+/// The keys and ranges that a transaction may read.
 #[derive(Default)]
 struct Wanted<'a> {
-    /// Each with whether it is read at a named revision, for which the cache is of no use.
+    /// The individual keys. The flag is set if the key is read at an explicit revision, which the key cache cannot
+    /// serve.
     keys: BTreeMap<&'a [u8], bool>,
     lists: Vec<Cow<'a, RangeRequest>>,
 }
@@ -47,9 +50,9 @@ impl<'a> Wanted<'a> {
     }
 }
 
-/// Reads about one page of rows for `txn`, which only reads.
+/// Prefetches up to about one page of rows for the read-only transaction `txn`.
 pub(crate) async fn read_ahead(view: &View<'_>, txn: &TxnRequest) -> Result<(), Error> {
-    // A plain get takes its row before the head by itself.
+    // A plain get needs no prefetch, because it already reads its row before the head.
     let is_get = |op| matches!(op, Op::Range(range) if range.range_end.is_empty() && range.revision <= 0);
     if txn.compare.is_empty() && txn.ops().count() == 1 && txn.ops().all(is_get) {
         return Ok(());

@@ -1,4 +1,4 @@
-//! A row of the log, decoded and indexed by its keys.
+//! A decoded log row, with an index of its events by key.
 
 use std::sync::Arc;
 
@@ -12,15 +12,16 @@ use crate::format::{
     rows::{LogRow, PartBounds},
 };
 
-/// Bytes of a key that the bounds of a part keep, so that a log row can name thousands of parts.
+/// The number of key bytes kept in the bounds of a staged part. Truncating keys lets one log row list thousands of
+/// parts.
 const BOUND_BYTES: usize = 64;
 
-/// A row of the log, or one of its parts.
+/// A decoded log row or staged part, with an index of its events by key.
 pub(crate) struct Batch {
     pub row: LogRow,
-    /// The places of its events, by their keys and then in order.
+    /// The indexes of the row's events, sorted by key and then by log order.
     by_key: Vec<u32>,
-    /// Its memory.
+    /// The approximate memory usage, in bytes.
     pub bytes: usize,
 }
 
@@ -46,14 +47,15 @@ impl Batch {
         if rest.first().is_some_and(is_inside) { &rest[..rest.partition_point(is_inside)] } else { &[] }
     }
 
-    /// Its own events in `range`, in order.
+    /// Returns the events in `range` in log order, excluding those in staged parts.
     pub fn events_in(&self, range: &KeyRange) -> impl Iterator<Item = &Event> + use<'_> {
         let mut places = self.places_in(range).to_vec();
         places.sort_unstable();
         places.into_iter().map(|place| self.event(place))
     }
 
-    /// The contents of the key of `event` before its revision. A transaction can put a key and then delete it.
+    /// Returns the contents that the key of `event` had before the event's revision. They differ from the event's
+    /// `prev_kv` if one transaction put the key and then deleted it.
     pub fn before_revision<'a>(&'a self, event: &'a Event) -> Option<&'a KeyValue> {
         let (before, KeyValue { key, mod_revision, .. }) = (event.prev_kv.as_ref()?, event.subject());
         if before.mod_revision < *mod_revision {
@@ -63,13 +65,13 @@ impl Batch {
         first?.prev_kv.as_ref()
     }
 
-    /// Ranges that have the keys of all its events, also of those in its parts.
+    /// Returns key ranges that together cover all events, including those in staged parts.
     pub fn ranges(&self) -> impl Iterator<Item = KeyRange> {
         let of_parts = self.row.parts.iter().map(|part| KeyRange { start: part.start.clone(), end: part.end.clone() });
         self.row.events.iter().map(|event| KeyRange::of_key(&event.subject().key)).chain(of_parts)
     }
 
-    /// The numbers of its parts that may have events in `range`.
+    /// Returns the numbers of the staged parts that may have events in `range`.
     pub fn parts_in(&self, range: &KeyRange) -> Vec<usize> {
         let overlaps =
             |part: &PartBounds| range.overlaps(&KeyRange { start: part.start.clone(), end: part.end.clone() });
@@ -78,7 +80,7 @@ impl Batch {
 }
 
 impl PartBounds {
-    /// Of a part with these events, of which there is at least one.
+    /// Returns the bounds of a part with the given events, which must not be empty.
     pub(crate) fn of(events: &[Event]) -> PartBounds {
         let keys = || events.iter().map(|event| &event.subject().key[..]);
         let short = |key: Option<&[u8]>| key.expect("no part is empty").iter().take(BOUND_BYTES).copied().collect();

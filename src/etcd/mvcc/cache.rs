@@ -1,7 +1,7 @@
-//! The contents of keys that were read or written lately, so that a get, or the compare of an update, reads no row.
+//! Caches the contents of recently read or written keys, so that a get, or the compare of an update, needs no row read.
 //!
-//! Invariant: each key here has had these contents from its `mod_revision` up to the end of the [tail](super::log::Tail).
-//! The tail owns the cache and shows it each row of the log, so a gap in the log drops both
+//! Invariant: each cached key has had its cached contents from its `mod_revision` up to the end of the
+//! [tail](super::log::Tail). The tail owns the cache and applies each log row to it, so a gap in the log discards both
 //! (test `a_cached_key_does_not_hide_a_write_on_another_node`).
 
 use std::{collections::BTreeMap, ops::Bound};
@@ -12,17 +12,17 @@ use matrixkv_base::probe::probe;
 use super::batch::Batch;
 use crate::format::proto::KeyValue;
 
-/// The memory of an entry beside its key and value: its share of the tree, and the heads of its allocations.
+/// The memory of an entry in addition to its key and value: its share of the B-tree, and the allocation headers.
 const OVERHEAD: usize = 256;
-/// No entry takes more than the cache's size divided by this, so one large value does not evict all others.
+/// An entry may take at most the cache size divided by this number, so that one large value cannot evict all others.
 const ENTRIES_MIN: usize = 8;
 
 #[derive(Default)]
 pub(crate) struct KeyCache {
-    /// The contents lack their keys.
+    /// The cached contents by key. The `key` field of each value is left empty.
     keys: BTreeMap<Bytes, KeyValue>,
     bytes: usize,
-    /// The key that was evicted last. Eviction goes round in the order of the keys, so a hit needs no bookkeeping.
+    /// The last evicted key. Eviction cycles through the keys in order, so a cache hit needs no bookkeeping.
     hand: Bytes,
 }
 
@@ -35,9 +35,9 @@ impl KeyCache {
         self.keys.get(key)
     }
 
-    /// Follows the next row of the log.
+    /// Applies the events of the next log row to the cache.
     pub fn follow(&mut self, batch: &Batch, bytes_max: usize) {
-        // The events of staged parts are not in the row.
+        // The row does not contain the events of its staged parts, so any cached key may have changed.
         if !batch.row.parts.is_empty() {
             *self = KeyCache::default();
         }
@@ -49,12 +49,12 @@ impl KeyCache {
         }
     }
 
-    /// Takes the contents that a key has at the end of the tail.
+    /// Caches `kv`, which must be the contents of its key at the end of the log tail.
     pub fn insert(&mut self, kv: &KeyValue, bytes_max: usize) {
         if bytes_of(kv) > bytes_max / ENTRIES_MIN {
             return self.remove(&kv.key);
         }
-        // A slice would keep the whole buffer that it came in.
+        // Copy the key and the value, because a slice would keep its whole source buffer alive.
         let (key, value) = (Bytes::copy_from_slice(&kv.key), Bytes::copy_from_slice(&kv.value));
         self.bytes += bytes_of(kv);
         let replaced = self.keys.insert(key, KeyValue { key: Bytes::new(), value, ..*kv });

@@ -1,5 +1,5 @@
-//! The counts of the latest lists. Each page of a list has the count of all keys from there on, so without these a list
-//! would take quadratic time. The count of a committed revision never changes.
+//! Caches the key counts of recent range reads. Each page of a paginated read reports the number of all remaining keys,
+//! so without the cache the read would take quadratic time. A count at a committed revision never changes.
 
 use std::{
     collections::VecDeque,
@@ -8,7 +8,7 @@ use std::{
 
 use matrixkv_base::types::KeyRange;
 
-/// Counts that a keyspace remembers on each node.
+/// The maximum number of key counts that a node caches per keyspace.
 const COUNTS_MAX: usize = 64;
 
 #[derive(Default)]
@@ -16,7 +16,7 @@ pub(crate) struct Counts(Mutex<VecDeque<Count>>);
 
 #[derive(Clone)]
 pub(crate) struct Count {
-    /// The generation and the revision.
+    /// The keyspace's generation and the revision at which the keys were counted.
     pub at: (u64, i64),
     pub range: KeyRange,
     pub keys: i64,
@@ -27,7 +27,8 @@ impl Counts {
         self.0.lock().expect("no holder panics")
     }
 
-    /// The count of the shortest range that differs from `range` at most by an earlier start.
+    /// Returns the cached count of the smallest range that has the same end as `range` and the same or an earlier
+    /// start.
     pub fn nearest(&self, at: (u64, i64), range: &KeyRange) -> Option<Count> {
         let fits = |count: &&Count| count.at == at && count.range.end == range.end && count.range.start <= range.start;
         self.lock().iter().filter(fits).max_by_key(|count| &count.range.start).cloned()

@@ -1,5 +1,5 @@
-//! The revisions that a sequencer has evaluated and not yet committed, on top of its view. A read is a draft that stays
-//! empty.
+//! The revisions that a sequencer has evaluated but not yet committed, layered on top of its view. Read-only requests
+//! use a draft that stays empty.
 
 use std::{collections::BTreeSet, mem, ops::Bound};
 
@@ -19,23 +19,24 @@ use crate::format::{
     rows::{LogRow, PartBounds},
 };
 
-/// Keys that are read at once, at most. A round has about as many commands.
+/// The maximum number of keys that are read concurrently. It is about the number of commands in one commit.
 const KEYS_AT_ONCE: usize = 512;
 
+/// A view of a keyspace, plus the uncommitted changes made on top of it.
 pub(crate) struct Draft<'a> {
     pub view: View<'a>,
-    /// The number of revisions that are complete.
+    /// The number of completed revisions in the draft.
     revisions: i64,
-    /// Whether the revision after them has an event.
+    /// Whether the next revision is in progress, that is, already has an event.
     is_revision_open: bool,
-    /// The keys that were changed or read ahead. They override `deleted`.
+    /// The contents of the keys that were changed or prefetched. They take precedence over `deleted`.
     known: Changes,
     deleted: Vec<KeyRange>,
-    /// The events that follow those of `parts`.
+    /// The events that have not been staged. They come after the events in `parts`.
     events: Vec<Event>,
     event_bytes: usize,
     parts: Vec<PartBounds>,
-    /// For the next [`Self::get_some`].
+    /// The number of concurrent reads that the next [`Self::get_some`] starts.
     keys_at_once: usize,
 }
 
@@ -55,17 +56,18 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// The revision that reads see, which includes the changes of the open one.
+    /// Returns the revision that reads of the draft see, counting a revision that is still in progress.
     pub async fn revision(&self) -> Result<i64, Error> {
         Ok(self.view.head().await?.revision + self.revisions + i64::from(self.is_revision_open))
     }
 
-    /// Whether a request has begun to make changes. If it fails now, the draft is of no use.
+    /// Returns whether the current request has already made a change. If the request then fails, the draft must be
+    /// discarded.
     pub fn is_revision_open(&self) -> bool {
         self.is_revision_open
     }
 
-    /// The next change begins another revision.
+    /// Completes the current revision, if it has events, so that the next change starts a new one.
     pub fn end_revision(&mut self) {
         self.revisions += i64::from(mem::take(&mut self.is_revision_open));
     }
@@ -74,17 +76,18 @@ impl<'a> Draft<'a> {
         self.revisions > 0
     }
 
-    /// Whether it may have written parts.
+    /// Returns whether the draft may have written staged parts to storage.
     pub fn has_parts(&self) -> bool {
         !self.parts.is_empty()
     }
 
-    /// Whether a further request must wait for the next draft. An ordinary one then needs no part.
+    /// Returns whether further requests must wait for the next draft. The threshold leaves enough room that an ordinary
+    /// request needs no staged part.
     pub fn is_full(&self) -> bool {
         self.has_parts() || self.event_bytes > self.view.mirror.limits().part_bytes / 2
     }
 
-    /// Its row of the log, if it has a revision.
+    /// Converts the draft into a log row, or returns `None` if it has no revisions.
     pub async fn into_row(self) -> Result<Option<LogRow>, Error> {
         assert!(!self.is_revision_open, "each request ends its revision");
         let (after, commits) = self.view.head().await.map(|head| (head.revision, head.commits))?;
@@ -104,7 +107,8 @@ impl<'a> Draft<'a> {
         self.deleted.iter().any(|range| range.contains(key))
     }
 
-    /// The contents of the first `keys`, at least of one, as far as the memory of a page has room. They are read together.
+    /// Reads a prefix of `keys` concurrently and returns their contents. Reads at least one key, and stops once the
+    /// values fill a page.
     pub(super) async fn get_some(&mut self, keys: &[Bytes]) -> Result<Vec<Option<KeyValue>>, Error> {
         let mut reads = FuturesOrdered::from_iter(keys.iter().take(self.keys_at_once).map(|key| self.get(key)));
         let mut found = Vec::new();
@@ -115,14 +119,14 @@ impl<'a> Draft<'a> {
             bytes += kv.as_ref().map_or(0, |kv| kv.value.len());
             found.push(kv);
         }
-        // The other reads are wasted, so fewer begin the next time.
+        // Unfinished reads are wasted work, so start fewer next time. If all were used, start more.
         let keys_at_once = if reads.is_empty() { 2 * self.keys_at_once } else { found.len() };
         drop(reads);
         self.keys_at_once = keys_at_once.min(KEYS_AT_ONCE);
         Ok(found)
     }
 
-    /// Reads keys together that would else be read one after the other.
+    /// Prefetches up to about a page of `keys` concurrently, so that they need not be read one by one later.
     pub async fn read_ahead(&mut self, keys: BTreeSet<Bytes>) -> Result<(), Error> {
         let mut keys = &Vec::from_iter(keys)[..];
         let mut bytes = 0;
@@ -136,7 +140,8 @@ impl<'a> Draft<'a> {
         Ok(())
     }
 
-    /// The first keys of `range`, at a committed revision or with the changes of this draft.
+    /// Returns the first page of `range` at the committed `revision`. If that is `None`, the page includes the draft's
+    /// changes.
     pub async fn page(&self, range: &KeyRange, want: Want, revision: Option<i64>) -> Result<Page, Error> {
         if revision.is_none() && matches!(want, Want::Key) {
             return Ok(Page { kvs: Vec::from_iter(self.get(&range.start).await?), next: None });
@@ -153,7 +158,7 @@ impl<'a> Draft<'a> {
         Ok(page)
     }
 
-    /// Gives `key` a value. `before` is what [`Self::get`] returns for it.
+    /// Sets the value and the lease of `key`. `before` must be the result of [`Self::get`] for that key.
     pub async fn put(&mut self, key: Bytes, value: Bytes, lease: i64, before: Option<KeyValue>) -> Result<(), Error> {
         self.is_revision_open = true;
         let mod_revision = self.revision().await?;
@@ -164,7 +169,8 @@ impl<'a> Draft<'a> {
         self.push(Event { kind: PUT, kv: Some(kv), prev_kv: before }).await
     }
 
-    /// Deletes all keys of `range`, and shows `visit` each before that. Its memory does not grow with the range.
+    /// Deletes all keys in `range`, calling `visit` for each one first. Memory usage does not grow with the size of the
+    /// range.
     pub async fn delete(
         &mut self,
         range: &KeyRange,
@@ -187,9 +193,9 @@ impl<'a> Draft<'a> {
         Ok(())
     }
 
-    /// Deletes a key of a lease that is revoked.
+    /// Deletes a key because its lease is being revoked.
     pub async fn delete_leased(&mut self, kv: KeyValue) -> Result<(), Error> {
-        // With parts the draft is full, so no later request reads the key.
+        // A draft with staged parts is full, so no later request will read the key and there is no need to remember it.
         if !self.has_parts() {
             self.known.insert(kv.key.clone(), None);
         }
@@ -213,7 +219,8 @@ impl<'a> Draft<'a> {
         Ok(())
     }
 
-    /// Writes the events in memory as a part. No reader looks at it before a log row names it.
+    /// Writes the buffered events to storage as a staged part. Readers ignore the part until a committed log row refers
+    /// to it.
     async fn stage(&mut self) -> Result<(), Error> {
         probe!(Etcd, "a large etcd revision is staged in parts");
         let mirror = self.view.mirror;
@@ -227,7 +234,7 @@ impl<'a> Draft<'a> {
         Ok(())
     }
 
-    /// The keys that it has put or read ahead.
+    /// Returns the existing keys that the draft has put or prefetched.
     pub(super) fn known_keys(&self) -> impl Iterator<Item = &KeyValue> {
         self.known.values().flatten()
     }

@@ -1,6 +1,7 @@
-//! What a node knows of a keyspace, as a plain value: a head, and the latest rows of the log.
+//! A node's cached state of a keyspace, as plain data: the head and recent log rows.
 //!
-//! Invariant: within a generation the head never goes back, unless a recovery of the cluster has lost commits (asserted).
+//! Invariant: within a generation the head never moves backwards, unless a recovery of the cluster has lost commits
+//! (asserted).
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,31 +15,33 @@ use super::{
 };
 use crate::format::rows::Head;
 
-/// Older rows of the log stay in memory for so long after their last reader.
+/// How long the cache of older log rows is kept after its last use.
 const HISTORY_LASTS: Duration = Duration::from_secs(10);
 
+/// The cached head of a keyspace, and the caches that depend on it.
 #[derive(Default)]
 pub(super) struct Known {
-    /// `None` before the first sync.
+    /// The latest head seen, or `None` before the first sync.
     head: Option<Head>,
     pub tail: Tail,
     pub marks: Marks,
     pub history: History,
     pub overlays: Overlays,
-    /// When a head was last read or committed.
+    /// The time at which the head was last read or committed.
     confirmed: Instant,
-    /// When the first read of the head after that began.
+    /// The start of the first attempt to read the head since it was last confirmed, if there was one.
     asked: Option<Instant>,
 }
 
-/// How a head relates to the one that was known.
+/// How a newly read head relates to the cached one.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Lineage {
-    /// It is of the same sequence of commits, though perhaps older.
+    /// The head belongs to the same commit history, though it may be older than the cached one.
     Same,
-    /// A tool or a recovery has made it, or it is the first.
+    /// The head starts a new history, after an admin tool or a recovery, or it is the first head that the node has
+    /// read.
     New,
-    /// Another generation has become known during its read.
+    /// The cached generation changed while the head was being read, so the head must be ignored.
     Outdated,
 }
 
@@ -60,22 +63,23 @@ impl Known {
         self.asked = None;
     }
 
-    /// A read of the head begins.
+    /// Records that a read of the head is starting.
     pub fn ask(&mut self, now: Instant) {
         self.asked.get_or_insert(now);
     }
 
-    /// The time for which this node has asked for the head in vain.
+    /// Returns how long this node has been trying to read the head without success.
     pub fn unanswered_for(&self, now: Instant) -> Duration {
         self.asked.map_or(Duration::ZERO, |asked| now.since(asked))
     }
 
-    /// Whether the rows in memory are of the generation of `head`.
+    /// Returns whether the cached rows belong to the same generation as `head`.
     pub fn is_of(&self, head: &Head) -> bool {
         self.head().is_some_and(|known| known.generation == head.generation)
     }
 
-    /// `before` is the head that was known before `head` was read.
+    /// Determines how `head` relates to the cached head. `before` is the head that was cached when the read of `head`
+    /// began.
     pub fn lineage(&self, before: Option<&Head>, head: &Head) -> Lineage {
         let generation = |head: Option<&Head>| head.map(|head| head.generation);
         if generation(self.head()) != generation(before) {
@@ -83,12 +87,12 @@ impl Known {
         }
         let follows =
             before.is_some_and(|before| before.generation == head.generation && before.commits <= head.commits);
-        // A node that had no request since a recovery has not seen the count of commits go back. Its subscriptions would
-        // stay ahead of its head, so that streams never rest.
+        // Check for a contradiction too: a node that was idle since a recovery has not seen the commit count drop. Its
+        // subscriptions would stay ahead of its head, and its watch streams could never park.
         if follows && !self.head().is_some_and(|known| known.contradicts(head)) { Lineage::Same } else { Lineage::New }
     }
 
-    /// Begins again at a head of a new lineage.
+    /// Discards all cached state and starts over at `head`, which begins a new commit history.
     pub fn restart(&mut self, head: &Head, now: Instant) {
         self.head = Some(head.clone());
         self.tail = Tail::after(head.applied);
@@ -98,7 +102,7 @@ impl Known {
         self.confirm(now);
     }
 
-    /// Takes a head of the same lineage, and rows of the log that were read with it.
+    /// Updates the cache with a head from the same commit history, and with the log rows that were read with it.
     pub fn advance(&mut self, head: &Head, batches: Vec<Arc<Batch>>, size: TailSize, now: Instant) {
         let known = self.head.as_mut().expect("the first head has a new lineage");
         if known.commits < head.commits {
@@ -106,7 +110,8 @@ impl Known {
             *known = head.clone();
         }
         batches.into_iter().for_each(|batch| self.tail.push(batch, size));
-        // No read of the newest revision needs the log before the mark.
+        // Skip ahead if the tail has fallen behind: reads of the latest revision need no log before the applied
+        // revision.
         if self.tail.end < head.applied {
             self.tail = Tail::after(head.applied);
         }
@@ -114,7 +119,7 @@ impl Known {
         self.confirm(now);
     }
 
-    /// Frees the history if no reader has used it lately.
+    /// Frees the cache of older log rows if no reader has used it recently.
     pub fn forget_unused_history(&mut self, now: Instant) {
         if now.since(self.history.used_at) > HISTORY_LASTS {
             self.forget_history();

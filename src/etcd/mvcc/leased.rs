@@ -1,4 +1,4 @@
-//! Lists the keys of leases, as a draft sees them.
+//! Lists the keys attached to a lease, as seen by a draft.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,28 +12,29 @@ use crate::{
     host::{PAGE_ROWS, Scan},
 };
 
-/// Keys of each lease that are read ahead when many leases expire. Most leases have one.
+/// The number of keys per lease to prefetch when many leases expire together. Most leases have only one key.
 const KEYS_AHEAD: usize = 4;
-/// Keys of one lease that are read at once.
+/// The maximum number of keys of one lease that are read concurrently.
 const KEYS_AT_ONCE: usize = 128;
 
-/// The keys of a lease, ascending. A key may belong to it if it has an attachment, or an event after the mark.
+/// Iterates over the keys attached to a lease, in ascending order. The candidates are the keys with an attachment row
+/// or with an event that is not applied yet, and each one is read to check its lease.
 pub(crate) struct LeasedKeys {
     lease: i64,
     candidates: BTreeSet<Bytes>,
-    /// Of the attachments.
+    /// The key prefix of the lease's attachment rows.
     prefix: Bytes,
-    /// The attachments from here on are not read yet.
+    /// The key at which the scan of attachment rows continues, or `None` if all have been read.
     next_row: Option<Bytes>,
 }
 
 impl LeasedKeys {
-    /// Begins to list the keys of `lease`.
+    /// Starts listing the keys of `lease`.
     pub async fn of(draft: &Draft<'_>, lease: i64) -> Result<LeasedKeys, Error> {
         Ok(LeasedKeys::of_each(draft, &[lease]).await?.pop().expect("there is one for each lease"))
     }
 
-    /// Begins to list the keys of each of `leases`, with one pass over the log.
+    /// Starts listing the keys of each of `leases`, with a single pass over the log.
     async fn of_each(draft: &Draft<'_>, leases: &[i64]) -> Result<Vec<LeasedKeys>, Error> {
         let mirror = draft.view.mirror;
         let head = draft.view.head().await?;
@@ -54,8 +55,8 @@ impl LeasedKeys {
         Ok(leases.iter().map(begin).collect())
     }
 
-    /// As [`Self::of`] for each of `leases`, whose first keys are read together. A key has one lease, so the lists
-    /// stay right while these leases are revoked one after the other.
+    /// Starts listing the keys of each of `leases`, and prefetches their first keys concurrently. A key has only one
+    /// lease, so the lists stay correct while the leases are revoked one after another.
     pub async fn read_ahead(draft: &mut Draft<'_>, leases: &[i64]) -> Result<Vec<LeasedKeys>, Error> {
         let mirror = draft.view.mirror;
         let mut lists = LeasedKeys::of_each(draft, leases).await?;
@@ -65,11 +66,12 @@ impl LeasedKeys {
         Ok(lists)
     }
 
-    /// Whether each key of `lease` begins with one of `prefixes`.
+    /// Returns whether every key attached to `lease` begins with one of `prefixes`.
     pub async fn are_within(draft: &mut Draft<'_>, lease: i64, prefixes: &[Bytes]) -> Result<bool, Error> {
         let mut keys = LeasedKeys::of(draft, lease).await?;
         loop {
-            // Only the other candidates need a read, which tells whether they still have this lease.
+            // Only candidates outside the prefixes need to be read, to check whether they are still attached to the
+            // lease.
             keys.candidates.retain(|key| !prefixes.iter().any(|prefix| key.starts_with(prefix)));
             match keys.next(draft).await? {
                 Some(others) if others.is_empty() => {}
@@ -82,7 +84,7 @@ impl LeasedKeys {
         self.lease
     }
 
-    /// Makes candidates of the next attachments.
+    /// Reads the next page of attachment rows, and adds their keys to the candidates.
     async fn read_attachments(&mut self, mirror: &Mirror, rows_max: usize) -> Result<(), Error> {
         let Some(start) = self.next_row.take() else { return Ok(()) };
         let range = KeyRange { start: start.into(), end: KeyRange::of_prefix(&self.prefix).end };
@@ -92,7 +94,7 @@ impl LeasedKeys {
         Ok(())
     }
 
-    /// Some more keys, perhaps none; `None` at the end.
+    /// Returns the next batch of keys, which may be empty, or `None` at the end.
     pub async fn next(&mut self, draft: &mut Draft<'_>) -> Result<Option<Vec<KeyValue>>, Error> {
         let unread = self.next_row.as_ref().map(|row| &row[self.prefix.len()..]);
         let are_next = self.candidates.iter().take_while(|key| unread.is_none_or(|unread| &key[..] < unread));

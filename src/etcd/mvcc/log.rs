@@ -1,4 +1,4 @@
-//! The log of a keyspace in memory: its latest rows, and older ones that were read lately.
+//! The in-memory caches of a keyspace's log: the latest rows, and older rows that were read recently.
 
 use std::{
     collections::{BTreeMap, VecDeque, btree_map::Entry},
@@ -11,24 +11,26 @@ use matrixkv_base::types::{Instant, KeyRange};
 use super::{batch::Batch, cache::KeyCache};
 use crate::format::proto::KeyValue;
 
-/// Older rows of the log that were read lately. Watchers that are behind, and the pages of a list at an old revision,
-/// pass the same rows one after the other, and so share one read of each. It is only a cache.
+/// A cache of older log rows that were read recently. Lagging watchers, and the pages of a range read at an old
+/// revision, visit the same rows one after another, so the cache lets them share one read of each row.
 #[derive(Default)]
 pub(crate) struct History {
-    /// By their last revisions.
+    /// The cached log rows, keyed by their last revision.
     batches: BTreeMap<i64, Arc<Batch>>,
-    /// Those revisions, in the order of their reads.
+    /// The keys of `batches` in the order in which they were read, for eviction.
     order: VecDeque<i64>,
-    /// The latest staged parts, with their keys. Each read of a key in a part's bounds needs the whole part.
+    /// The most recently read staged parts, with their row keys. Reading any key within a part's bounds needs the whole
+    /// part.
     parts: VecDeque<(Bytes, Arc<Batch>)>,
     bytes: usize,
-    /// Rises when the rows are dropped, so that a read which has begun before adds none.
+    /// Incremented when the cache is cleared, so that a read which began earlier cannot insert stale rows.
     pub epoch: u64,
     pub used_at: Instant,
 }
 
 impl History {
-    /// Adds rows whose read has begun in `epoch`, and drops the earliest reads beyond `bytes_max`.
+    /// Caches `batches` if their read began in the current `epoch`, and evicts the earliest reads to stay within
+    /// `bytes_max`.
     pub fn add(&mut self, epoch: u64, batches: &[Arc<Batch>], bytes_max: usize) {
         for batch in batches.iter().filter(|_| epoch == self.epoch) {
             if let Entry::Vacant(new) = self.batches.entry(batch.row.last) {
@@ -42,7 +44,8 @@ impl History {
         }
     }
 
-    /// As [`Self::add`], for a staged part.
+    /// Caches a staged part if its read began in the current `epoch`, and evicts the earliest parts to stay within
+    /// `bytes_max`.
     pub fn add_part(&mut self, epoch: u64, key: Bytes, part: Arc<Batch>, bytes_max: usize) {
         if epoch == self.epoch {
             self.parts.push_front((key, part));
@@ -56,7 +59,7 @@ impl History {
         self.parts.iter().find(|(own, _)| own == key).map(|(_, part)| part.clone())
     }
 
-    /// As [`Tail::rows_after`].
+    /// Returns about `bytes_max` of contiguous log rows after `revision`, or none if the first of them is not cached.
     pub fn rows_after(&self, revision: i64, bytes_max: usize) -> Vec<Arc<Batch>> {
         let (mut rows, mut bytes, mut end) = (Vec::new(), 0, revision);
         for (last, batch) in self.batches.range(revision + 1..) {
@@ -74,17 +77,17 @@ impl History {
     }
 }
 
-/// The latest rows of the log, without a gap. It is only a cache: a reader that misses a row gets it from the cluster.
+/// A cache of the latest log rows, which are contiguous. On a miss, a reader fetches the row from the cluster.
 #[derive(Default)]
 pub(crate) struct Tail {
     batches: VecDeque<Arc<Batch>>,
     bytes: usize,
-    /// The revision after which the next row begins.
+    /// The last revision that the tail covers. The next row must begin right after it.
     pub end: i64,
     cache: KeyCache,
 }
 
-/// The memory that a tail may take.
+/// The memory limits of a log tail and of its key cache.
 #[derive(Clone, Copy)]
 pub(crate) struct TailSize {
     pub log_bytes: usize,
@@ -92,12 +95,12 @@ pub(crate) struct TailSize {
 }
 
 impl Tail {
-    /// An empty one, which continues after `revision`.
+    /// Returns an empty tail whose first row will begin after `revision`.
     pub fn after(revision: i64) -> Tail {
         Tail { end: revision, ..Tail::default() }
     }
 
-    /// Appends `batch` if it is the next one, and drops the oldest rows beyond `size`.
+    /// Appends `batch` if it directly follows the tail, and evicts the oldest rows to stay within `size`.
     pub fn push(&mut self, batch: Arc<Batch>, size: TailSize) {
         if batch.row.after != self.end {
             return;
@@ -111,7 +114,7 @@ impl Tail {
         }
     }
 
-    /// The revision after which its first row begins.
+    /// Returns the revision that precedes the first cached row.
     pub fn start(&self) -> i64 {
         self.batches.front().map_or(self.end, |batch| batch.row.after)
     }
@@ -120,13 +123,14 @@ impl Tail {
         self.cache.get(key).is_some()
     }
 
-    /// The contents of `key` at `revision`, if they are cached.
+    /// Returns the contents of `key` at `revision`, if they are cached.
     pub fn key_at(&self, key: &[u8], revision: i64) -> Option<KeyValue> {
         let kv = self.cache.get(key).filter(|kv| (kv.mod_revision..=self.end).contains(&revision))?;
         Some(KeyValue { key: Bytes::copy_from_slice(key), ..kv.clone() })
     }
 
-    /// Caches the contents that a key had at `revision`, unless the tail may have passed a later change.
+    /// Caches the contents that a key had at `revision`. Does nothing unless the tail ends there, since the key may
+    /// have changed later.
     pub fn keep_key(&mut self, kv: &KeyValue, revision: i64, size: TailSize) {
         if revision == self.end {
             self.cache.insert(kv, size.cache_bytes);
@@ -137,7 +141,7 @@ impl Tail {
         self.batches.range(self.batches.partition_point(|batch| batch.row.last <= revision)..)
     }
 
-    /// About `bytes_max` of the rows that follow `revision`; none if the first of them is not here.
+    /// Returns about `bytes_max` of the log rows after `revision`, or none if the first of them is not cached.
     pub fn rows_after(&self, revision: i64, bytes_max: usize) -> Vec<Arc<Batch>> {
         let (mut rows, mut bytes) = (Vec::new(), 0);
         for batch in self.since(revision) {
@@ -150,7 +154,7 @@ impl Tail {
         rows
     }
 
-    /// Whether a key of `range` is known to have an event after `revision`.
+    /// Returns whether the tail has an event in `range` after `revision`.
     pub fn has_event(&self, range: &KeyRange, revision: i64) -> bool {
         self.since(revision).any(|batch| batch.row.after >= revision && !batch.places_in(range).is_empty())
     }

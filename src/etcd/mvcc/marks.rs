@@ -1,10 +1,10 @@
-//! The latest marks that a node has known, each with the time from which it has.
+//! Records the recent *marks* (applied revisions) of a keyspace, each with the time at which this node first saw it.
 //!
-//! A read needs rows that are as new as some mark, and the log from that mark on. A replica has all rows of a mark once
-//! it has served a linearizable read that began after the mark was known. So later reads can take that replica's rows
-//! without a round trip, for as long as the node keeps the log since that mark.
+//! A read needs current rows that are at least as new as some mark, and the log from that mark on. A replica has all
+//! rows up to a mark once it has served a linearizable read that began after the node saw the mark. Later reads can
+//! then use that replica without a round trip, as long as the node still caches the log after the mark.
 //!
-//! Invariant: a mark counts only for a read that began strictly after it was known
+//! Invariant: a mark is used only for a read that began strictly after the node saw it
 //! (test `a_replica_that_lags_is_corrected_from_its_own_mark`).
 
 use std::collections::VecDeque;
@@ -13,23 +13,25 @@ use matrixkv_base::types::Instant;
 
 use crate::host::Recency;
 
-/// Each read passes the log since its mark, so a mark is dropped when it is so many revisions behind the newest.
+/// The maximum distance between the oldest and the newest applied revision that are kept. Each read replays the log
+/// from the applied revision that it uses, so this bounds the cost of a read.
 const REVISIONS_MAX: i64 = 2048;
 
-/// Times and marks both ascend.
+/// The recent applied revisions of a keyspace, each with the time at which this node first saw it. Both are ascending.
 #[derive(Default)]
 pub(super) struct Marks(VecDeque<(Instant, i64)>);
 
-/// The marks at the beginning of a read.
+/// The range of applied revisions that a read from the local replica may use, as of the start of the read.
 #[derive(Clone, Copy)]
 pub(super) struct Span {
     pub recency: Recency,
-    /// The mark that was known at [`Recency::required`].
+    /// The oldest usable applied revision, which the node saw at [`Recency::required`].
     pub oldest: i64,
 }
 
 impl Marks {
-    /// Takes the mark of the newest head. The node has the log after `log_start`.
+    /// Records `mark`, the applied revision of the newest head, and drops entries that are too old. The node has cached
+    /// the log after `log_start`.
     pub fn add(&mut self, mark: i64, log_start: i64, now: Instant) {
         if self.0.back().is_none_or(|(_, newest)| *newest < mark) {
             self.0.push_back((now, mark));
@@ -38,13 +40,13 @@ impl Marks {
         while self.0.pop_front_if(|(_, first)| *first < oldest).is_some() {}
     }
 
-    /// `None` before the first head.
+    /// Returns the range of applied revisions that a new read may use, or `None` before the first head has been read.
     pub fn span(&self) -> Option<Span> {
         let (required, oldest) = *self.0.front()?;
         Some(Span { recency: Recency { required, wanted: self.0.back()?.0 }, oldest })
     }
 
-    /// The newest mark that was known before `time`, if that is still here.
+    /// Returns the newest applied revision that the node saw before `time`, unless it has been dropped.
     pub fn before(&self, time: Instant) -> Option<i64> {
         let count = self.0.partition_point(|(known, _)| *known < time);
         Some(self.0[count.checked_sub(1)?].1)

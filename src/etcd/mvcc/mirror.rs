@@ -1,4 +1,4 @@
-//! A keyspace as one node knows it: its head, and the tail of its log.
+//! A node's cached copy of a keyspace's head and of the tail of its log.
 
 use std::{
     sync::{
@@ -39,18 +39,20 @@ use crate::{
     host::{Host, Limits, PAGE_ROWS, Queue, Scan, Space, Storage},
 };
 
-/// Pages of the log that one sync reads at most. Readers fetch the rest themselves.
+/// The maximum number of log pages that one sync reads. Readers fetch the remaining rows on demand.
 const SYNC_PAGES: usize = 8;
 
+/// A node's cache of one keyspace: its head, recent log rows and recently used keys. A *sync* refreshes the cache by
+/// reading the head from the cluster.
 pub(crate) struct Mirror {
     pub shared: Arc<Shared>,
     pub name: String,
     pub rows: Rows,
     known: Mutex<Known>,
-    /// Notified when the known head has another revision or generation.
+    /// Notified when the cached head advances to a later revision or changes its generation.
     advanced: Notify,
     syncs_begun: AtomicU64,
-    /// The number and the result of the last sync.
+    /// The sequence number and the result of the last sync.
     last_sync: AsyncMutex<(u64, Result<Head, Error>)>,
     subscriptions: Subscriptions,
     counts: Counts,
@@ -86,7 +88,7 @@ impl Mirror {
         &self.turns
     }
 
-    /// Looks at the marks that this node has known.
+    /// Calls `work` with the applied revisions that this node has seen recently.
     pub(super) fn marks<T>(&self, work: impl FnOnce(&Marks) -> T) -> T {
         work(&self.lock().marks)
     }
@@ -107,23 +109,24 @@ impl Mirror {
         self.known.lock().expect("no holder panics")
     }
 
-    /// Sends `command` to another node, once.
+    /// Sends `command` to another node, without retrying.
     pub async fn call(&self, node: u64, command: Command, timeout: Duration) -> Result<Reply, Error> {
         let call = Call { keyspace: self.name.clone(), timeout: timeout.as_millis() as u64, command: Some(command) };
         Reply::decode_outcome(self.host().call(node, call.encode_to_vec().into(), timeout).await?)
     }
 
-    /// Whether its user may still inherit the keyspace of the time without users in its place, or has done so.
+    /// Returns whether this keyspace may still be, or already was, replaced by the default keyspace. Its user can
+    /// inherit the default keyspace as long as this one is unused.
     pub fn may_be_replaced(&self) -> bool {
         !self.name.is_empty() && self.lock().head().is_none_or(Head::is_unused)
     }
 
-    /// Whether this node knows that its user has done so.
+    /// Returns whether this keyspace's user is known to have inherited the default keyspace in place of this one.
     pub fn is_replaced(&self) -> bool {
         self.shared.default_owner().is_some_and(|owner| *owner == self.name) && self.may_be_replaced()
     }
 
-    /// The error for a request that has reached a keyspace which [is replaced](Self::is_replaced).
+    /// Returns the error for a request to a keyspace that [was replaced](Self::is_replaced) by the default keyspace.
     pub fn replaced() -> Error {
         Error::unavailable("the user has got the keyspace default in place of this one")
     }
@@ -137,30 +140,31 @@ impl Mirror {
         TailSize { log_bytes: self.tail_bytes(), cache_bytes }
     }
 
-    /// The latest head that this node has seen. There may be a later one.
+    /// Returns the latest head that this node has seen, which may be stale.
     pub fn known(&self) -> Option<Head> {
         self.lock().head().cloned()
     }
 
-    /// When a head was last read or committed.
+    /// Returns the time at which this node last read or committed the head.
     pub fn confirmed(&self) -> Instant {
         self.lock().confirmed()
     }
 
-    /// The time for which this node has asked for the head in vain.
+    /// Returns how long this node has been trying to read the head without success.
     pub fn unanswered_for(&self) -> Duration {
         let now = self.host().now();
         self.lock().unanswered_for(now)
     }
 
-    /// Takes a head that was committed, with the rows of the log that were read before it. `before` is the head that
-    /// was known before both were read.
+    /// Updates the cache with a committed `head` and with the log rows that were read before it. `before` is the head
+    /// that was cached when those reads began.
     pub fn learn(&self, before: Option<&Head>, head: &Head, batches: Vec<Arc<Batch>>) {
         let size = self.tail_size();
         let now = self.host().now();
         let mut known = self.lock();
         let has_advanced = known.head().is_some_and(|known| known.revision < head.revision);
-        // The subscriptions move under the lock, so that a stream which sees this head finds its watchers woken.
+        // Update the subscriptions under the lock, so that a stream which sees the new head also finds its watchers
+        // woken.
         let lineage = known.lineage(before, head);
         match lineage {
             Lineage::Outdated => return,
@@ -179,7 +183,7 @@ impl Mirror {
         }
     }
 
-    /// Waits up to `timeout` for a head after `revision`, or of another generation.
+    /// Waits up to `timeout` for a head with a revision after `revision`, or with another generation.
     pub async fn wait_beyond(&self, revision: i64, timeout: Duration) {
         let advanced = self.advanced.notified();
         if self.known().is_none_or(|head| head.revision <= revision) {
@@ -187,7 +191,7 @@ impl Mirror {
         }
     }
 
-    /// A head that is read after this call has begun. Concurrent calls share one read.
+    /// Reads the head linearizably: the read begins after this call. Concurrent calls share one read.
     pub async fn sync(&self) -> Result<Head, Error> {
         let begun_before = self.syncs_begun.load(SeqCst);
         let mut last = self.last_sync.lock().await;
@@ -199,7 +203,7 @@ impl Mirror {
         last.1.clone()
     }
 
-    /// Reads the head, and with it the rows of the log that the tail lacks.
+    /// Reads the head, along with the log rows that are missing from the cached tail.
     async fn read_head(&self) -> Result<Head, Error> {
         let head_key = self.rows.head();
         let mut pages = 0;
@@ -223,8 +227,8 @@ impl Mirror {
                 None if has_all => None,
                 None => self.storage().get(head_key.clone()).await?,
             };
-            // Only after the read does the node know of a restore. Each restore starts a new process, so only a first
-            // head can be from before the repair.
+            // The node may learn of a restore only through the read above. Each restore starts a new process, so only
+            // the first head that a node reads can predate the repair.
             if before.is_none() && !is_repaired && self.host().restored() != 0 {
                 Box::pin(restore::wait(&self.shared)).await?;
                 is_repaired = true;
@@ -240,7 +244,7 @@ impl Mirror {
         }
     }
 
-    /// Whether a key of `range` is known to have an event after the mark of `head`.
+    /// Returns whether the cached tail has an event in `range` after the applied revision of `head`.
     pub fn has_recent_event(&self, range: &KeyRange, head: &Head) -> bool {
         let known = self.lock();
         known.is_of(head) && known.tail.has_event(range, head.applied)
@@ -250,43 +254,45 @@ impl Mirror {
         self.lock().tail.has_key(key)
     }
 
-    /// The contents of `key` at `head`, if they are cached.
+    /// Returns the contents of `key` at the revision of `head`, if they are cached.
     pub fn cached(&self, key: &[u8], head: &Head) -> Option<KeyValue> {
         let known = self.lock();
         known.tail.key_at(key, head.revision).filter(|_| known.is_of(head))
     }
 
-    /// Caches the contents that a key has at `head`.
+    /// Caches `kv`, which must be the contents of its key at the revision of `head`.
     pub fn cache(&self, kv: &KeyValue, head: &Head) {
         let (size, mut known) = (self.tail_size(), self.lock());
-        // Not only the generation: after a recovery a revision may come again with other events.
+        // Compare the whole head, not just the generation: after a recovery, a revision can be reused for other events.
         if known.head() == Some(head) {
             known.tail.keep_key(kv, head.revision, size);
         }
     }
 
-    /// Whether the tail has the row of the log after `revision`.
+    /// Returns whether the cached tail contains the log row that follows `revision`.
     pub fn has_in_tail(&self, revision: i64, head: &Head) -> bool {
         let known = self.lock();
         known.is_of(head) && !known.tail.rows_after(revision, 1).is_empty()
     }
 
-    /// Uses the overlays, which stay as long as the history.
+    /// Calls `work` with the cached overlays. They are evicted together with the cache of older log rows, so this
+    /// counts as a use of that cache.
     pub fn overlays<T>(&self, work: impl FnOnce(&mut Overlays) -> T) -> T {
         let (now, mut known) = (self.host().now(), self.lock());
         known.history.used_at = now;
         work(&mut known.overlays)
     }
 
-    /// Some rows of the log after `revision`, if the tail has the first of them.
+    /// Returns about one page of the log rows after `revision` from the cached tail, or `None` if the tail lacks the
+    /// first of them.
     pub fn cached_log(&self, revision: i64, head: &Head) -> Option<Vec<Arc<Batch>>> {
         let known = self.lock();
         let batches = known.tail.rows_after(revision, self.limits().part_bytes);
         (known.is_of(head) && !batches.is_empty()).then_some(batches)
     }
 
-    /// At least one row of the log, from the one that has the revision after `revision` on, without a gap. `head` shows
-    /// that this row was written. It fails with [`Cause::Compacted`] if the row is gone.
+    /// Returns one or more contiguous log rows, starting with the row that contains the revision after `revision`. That
+    /// revision must not be beyond `head`. Fails with [`Cause::Compacted`] if the row has been removed.
     pub async fn log(&self, revision: i64, head: &Head) -> Result<Vec<Arc<Batch>>, Error> {
         if let Some(batches) = self.cached_log(revision, head) {
             return Ok(batches);
@@ -295,7 +301,7 @@ impl Mirror {
             return Ok(batches);
         }
         let _reading = self.turns.read_log().await;
-        // A reader ahead in the queue may have wanted the same rows.
+        // Check the cache again: a reader ahead of this one in the queue may have fetched the same rows.
         let epoch = match self.read_lately(revision, head) {
             Ok(batches) => return Ok(batches),
             Err(epoch) => epoch,
@@ -320,7 +326,8 @@ impl Mirror {
         if batches.is_empty() { Err(Cause::Compacted.into()) } else { Ok(batches) }
     }
 
-    /// Some rows of the log after `revision` from the history, or else its epoch.
+    /// Looks up the log rows after `revision` in the cache of older rows. On a miss, returns the cache's current epoch
+    /// as the error.
     fn read_lately(&self, revision: i64, head: &Head) -> Result<Vec<Arc<Batch>>, u64> {
         let (now, mut known) = (self.host().now(), self.lock());
         known.history.used_at = now;
@@ -328,13 +335,13 @@ impl Mirror {
         if known.is_of(head) && !batches.is_empty() { Ok(batches) } else { Err(known.history.epoch) }
     }
 
-    /// Frees the history if no reader has used it lately.
+    /// Frees the cache of older log rows if no reader has used it recently.
     pub fn forget_history(&self) {
         let now = self.host().now();
         self.lock().forget_unused_history(now);
     }
 
-    /// A staged part of `batch`.
+    /// Returns the staged part `number` of `batch`, from the cache or from the cluster.
     pub async fn part(&self, batch: &Batch, number: usize) -> Result<Arc<Batch>, Error> {
         let key = self.rows.part(batch.row.after, batch.row.commits, number);
         let _reading = self.turns.read_log().await;
@@ -352,7 +359,7 @@ impl Mirror {
         Ok(part)
     }
 
-    /// Shows `visit` the events in `range` after `revision`, up to `head` and in order.
+    /// Calls `visit` for each event in `range` after `revision` and up to `head`, in log order.
     pub async fn visit_log(
         &self,
         range: &KeyRange,
@@ -377,15 +384,15 @@ impl Mirror {
         Ok(())
     }
 
-    /// A transaction that makes `writes` if `sequencer` is the applier.
+    /// Builds a transaction that applies `writes` only if the applier row still holds the id `sequencer`.
     pub fn fenced(&self, sequencer: u64, writes: impl IntoIterator<Item = (Bytes, Edit)>) -> Program {
         let conditions = vec![(self.rows.applier(), Test::Value(number_value(sequencer)))];
         let then = writes.into_iter().map(|(key, edit)| Step::Write(key, edit, Ttl::Forever)).collect();
         Program { conditions, then, otherwise: Vec::new() }
     }
 
-    /// Writes and removes rows, unless another sequencer or a tool has taken over. Each write must be harmless while
-    /// `sequencer` is the applier, however late it comes, since a failure may hide that it still will.
+    /// Applies `writes`, unless another sequencer or an admin tool has taken over. A write may still take effect after
+    /// an error, so it must be harmless at any later time while `sequencer` remains the applier.
     pub async fn write_as(&self, sequencer: u64, writes: Vec<(Bytes, Edit)>) -> Result<(), Error> {
         match self.storage().transact(self.fenced(sequencer, writes), Space::Free).await {
             Ok(ran) if ran.is_then => Ok(()),

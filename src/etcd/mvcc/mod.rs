@@ -1,5 +1,6 @@
-//! Reads a keyspace at a revision, and evaluates transactions on it. A [`Mirror`] keeps the head and the latest log, a
-//! [`View`] corrects the current rows by that log, and a [`Draft`] adds changes that are not committed yet.
+//! Reads a keyspace at a revision, and evaluates transactions against it. A [`Mirror`] caches the head and the tail of
+//! the log, a [`View`] corrects the current rows with the events in the log, and a [`Draft`] adds uncommitted changes
+//! on top.
 
 mod ahead;
 mod batch;

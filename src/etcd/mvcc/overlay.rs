@@ -1,4 +1,4 @@
-//! What a pass over the log has found for a read: the contents that keys with events had at one revision.
+//! The result of replaying the log for a read: for each key with events, its contents at the requested revision.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -16,25 +16,27 @@ use crate::{
     host::Permit,
 };
 
-/// Overlays that a keyspace keeps on each node.
+/// The maximum number of overlays that a node caches per keyspace.
 const KEPT_MAX: usize = 2;
 
-/// Contents that replace those of rows; `None` for a key that is missing.
+/// Contents that override the stored rows, by key. `None` means that the key does not exist.
 pub(crate) type Changes = BTreeMap<Bytes, Option<KeyValue>>;
 
-/// Invariant: each key of `range` with an event in `after + 1..=until` is in `changes`, with its contents at `revision`.
-/// So it also serves a page that needs fewer keys or fewer revisions.
+/// The corrections that bring the stored rows of a key range to their state at `revision`.
+///
+/// Invariant: every key in `range` with an event in `after + 1..=until` is in `changes`, with its contents at
+/// `revision`. An overlay can therefore also serve a page that needs fewer keys or fewer revisions.
 pub(crate) struct Overlay {
     generation: u64,
     revision: i64,
-    /// Its end falls, so that the changes stay within `bytes_max`.
+    /// The key range that the overlay covers. Its end is lowered as needed to keep the changes within `bytes_max`.
     pub range: KeyRange,
     after: i64,
     pub until: i64,
     changes: Changes,
     bytes: usize,
     bytes_max: usize,
-    /// The memory of one that is kept for further pages.
+    /// The reserved memory, if the overlay may be cached for later pages.
     permit: Option<Permit<'static>>,
 }
 
@@ -43,18 +45,18 @@ fn bytes_of(key: &Bytes, kv: &Option<KeyValue>) -> usize {
 }
 
 impl Overlay {
-    /// An empty one, for the events after `after`.
+    /// Returns an empty overlay that will collect the events after the revision `after`.
     pub fn new(head: &Head, revision: i64, range: KeyRange, after: i64, bytes_max: usize) -> Overlay {
         let (generation, changes) = (head.generation, Changes::new());
         Overlay { generation, revision, range, after, until: after, changes, bytes: 0, bytes_max, permit: None }
     }
 
-    /// Lets [`Overlays::keep`] take it.
+    /// Attaches reserved memory to the overlay, which allows [`Overlays::keep`] to cache it.
     pub fn with_memory(self, permit: Permit<'static>) -> Overlay {
         Overlay { permit: Some(permit), ..self }
     }
 
-    /// Takes the next event of its range.
+    /// Applies the next event of the log. Events outside the overlay's range are ignored.
     pub fn add(&mut self, event: &Event) {
         let KeyValue { key, mod_revision, .. } = event.subject();
         let is_later = *mod_revision > self.revision;
@@ -63,7 +65,7 @@ impl Overlay {
         }
         probe!(Etcd, is_later, "an etcd read takes back a later change");
         let contents = if is_later { event.prev_kv.as_ref() } else { event.after() };
-        // Slices would keep whole rows of the log in memory.
+        // Copy the key and the value, because slices would keep whole log rows in memory.
         let key = Bytes::copy_from_slice(key);
         let contents =
             contents.map(|kv| KeyValue { key: key.clone(), value: Bytes::copy_from_slice(&kv.value), ..*kv });
@@ -78,7 +80,8 @@ impl Overlay {
         }
     }
 
-    /// About `bytes_max` of the first changes in `window`, and the key at which they end if that is inside the window.
+    /// Returns the first changes in `window`, up to about `bytes_max`. If they do not cover the whole window, also
+    /// returns the key at which they end.
     pub fn first_in(&self, window: &KeyRange, bytes_max: usize) -> (Changes, Option<Vec<u8>>) {
         assert!(self.range.contains(&window.start), "a page begins inside its overlay");
         let (mut first, mut bytes) = (Changes::new(), 0);
@@ -94,12 +97,14 @@ impl Overlay {
     }
 }
 
-/// The overlays of the latest lists that had to read old rows of the log. Each of their pages would else read them again.
+/// Caches the overlays of recent range reads that needed old log rows. Otherwise, each page of such a read would fetch
+/// those rows again.
 #[derive(Default)]
 pub(crate) struct Overlays(VecDeque<Overlay>);
 
 impl Overlays {
-    /// Takes one for the first keys of `window` at `revision`, which has the events after `after`.
+    /// Removes and returns a cached overlay for `revision` that covers the start of `window` and the events after
+    /// `after`.
     pub fn take(&mut self, head: &Head, revision: i64, window: &KeyRange, after: i64) -> Option<Overlay> {
         let fits = |overlay: &Overlay| {
             (overlay.generation, overlay.revision) == (head.generation, revision)
@@ -109,7 +114,7 @@ impl Overlays {
         self.0.remove(self.0.iter().position(fits)?)
     }
 
-    /// Keeps `overlay`, if it has its memory.
+    /// Caches `overlay` if it has reserved memory, evicting the oldest one if necessary.
     pub fn keep(&mut self, overlay: Overlay) {
         if overlay.permit.is_some() {
             self.0.truncate(KEPT_MAX - 1);

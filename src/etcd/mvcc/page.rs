@@ -1,24 +1,24 @@
-//! A page of keys.
+//! One page of the key-value pairs in a range.
 
 use super::overlay::Changes;
 use crate::format::proto::KeyValue;
 
-/// The first keys of a range, ascending.
+/// The first key-value pairs of a range, in ascending key order.
 #[derive(Clone, Default)]
 pub(crate) struct Page {
     pub kvs: Vec<KeyValue>,
-    /// The start of the rest of the range, if there is one.
+    /// The start key of the next page, or `None` if this is the last page.
     pub next: Option<Vec<u8>>,
 }
 
-/// The rows that a read needs.
+/// Specifies which rows to read for a page.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Want {
-    /// The one at the start of the range.
+    /// Only the key at the start of the range.
     Key,
-    /// About so many.
+    /// About the given number of rows, with their values.
     Values(usize),
-    /// About so many, of which only the keys count.
+    /// About the given number of rows, of which only the keys are needed.
     Keys(usize),
 }
 
@@ -27,7 +27,7 @@ impl Page {
         self.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum()
     }
 
-    /// Applies changes of keys that lie within this page.
+    /// Applies `changes`, whose keys must all lie within this page's range.
     pub fn change(&mut self, changes: Changes) {
         if !changes.is_empty() {
             self.kvs.retain(|kv| !changes.contains_key(&kv.key));

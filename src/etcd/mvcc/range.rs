@@ -1,4 +1,4 @@
-//! Answers a range request: its filters, its order, its limit and its count.
+//! Evaluates a range request, including its filters, sort order, limit and count.
 
 use std::cmp::Ordering;
 
@@ -23,10 +23,10 @@ use crate::{
 const NO_ORDER: i32 = 0;
 const DESCENDING: i32 = 2;
 const BY_KEY: i32 = 0;
-/// A page of keys alone has so many times the rows of one with values.
+/// A page without values has this many times as many rows as a page with values.
 const KEYS_FACTOR: usize = 10;
 
-/// The rows to read for all keys of a request with this `range_end`.
+/// Returns which rows to read per page in order to visit all keys of a request with this `range_end`.
 pub(crate) fn want_all(range_end: &[u8]) -> Want {
     if range_end.is_empty() { Want::Key } else { Want::Values(PAGE_ROWS.get()) }
 }
@@ -35,23 +35,23 @@ fn want_keys() -> Want {
     Want::Keys(KEYS_FACTOR * PAGE_ROWS.get())
 }
 
-/// The memory of `kv` in an answer.
+/// Returns the memory that `kv` takes in a response.
 pub(crate) fn bytes_of(kv: &KeyValue) -> usize {
     size_of::<KeyValue>() + kv.key.len() + kv.value.len()
 }
 
 impl RangeRequest {
-    /// Its limit.
+    /// Returns the request's limit, or `usize::MAX` if it has none.
     pub(crate) fn keys_max(&self) -> usize {
         usize::try_from(self.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX)
     }
 
-    /// Whether its answer has keys in the order in which they are read.
+    /// Returns whether the response is sorted by ascending key, which is the order in which keys are read.
     pub(crate) fn is_ascending(&self) -> bool {
         self.sort_target == BY_KEY && self.sort_order != DESCENDING
     }
 
-    /// Fails unless the revision that it names, if any, can be read.
+    /// Fails if the request specifies a revision that is compacted or in the future.
     pub(crate) async fn check_revision(&self, view: &View<'_>) -> Result<(), Error> {
         if self.revision > 0 {
             let head = view.head().await?;
@@ -69,24 +69,26 @@ impl RangeRequest {
         [self.min_mod_revision, self.max_mod_revision, self.min_create_revision, self.max_create_revision] != [0; 4]
     }
 
+    /// Returns whether `kv` passes the request's revision filters.
     fn admits(&self, kv: &KeyValue) -> bool {
         let is_within = |revision, min, max| (min == 0 || revision >= min) && (max == 0 || revision <= max);
         is_within(kv.mod_revision, self.min_mod_revision, self.max_mod_revision)
             && is_within(kv.create_revision, self.min_create_revision, self.max_create_revision)
     }
 
-    /// Whether the first keys that pass the filters are the answer. Without an order and filters etcd takes them for
-    /// any target, and sorts only those.
+    /// Returns whether the response consists of the first keys that pass the filters. If a request has neither a sort
+    /// order nor filters, etcd applies the limit first and sorts only those keys, whatever the sort target is.
     fn takes_first_keys(&self) -> bool {
         self.is_ascending() || self.sort_order == NO_ORDER && !self.has_filters()
     }
 
-    /// The keys that are read before the others are only counted. One beyond the limit shows that there are more.
+    /// Returns how many keys must be read in full; the rest are only counted. One key beyond the limit is included, to
+    /// detect whether there are more.
     pub(crate) fn keys_wanted(&self) -> usize {
         if self.takes_first_keys() { self.keys_max().saturating_add(1) } else { usize::MAX }
     }
 
-    /// The rows of a page, while so many more keys are `wanted`.
+    /// Returns which rows to read for the next page, given that `wanted` more keys are needed.
     fn want(&self, wanted: usize) -> Want {
         match want_all(&self.range_end) {
             Want::Values(rows) if !self.has_filters() => Want::Values(rows.min(wanted)),
@@ -110,14 +112,14 @@ impl RangeRequest {
     }
 }
 
-/// The keys of a range request that pass its filters, page by page and ascending.
+/// Iterates page by page over the keys of a range request that pass its filters, in ascending order.
 pub(crate) struct Listing<'a> {
     draft: &'a Draft<'a>,
     request: &'a RangeRequest,
     rest: Option<KeyRange>,
-    /// After so many more keys, the others are only counted.
+    /// The number of keys still to return. Keys after those are only counted.
     wanted: usize,
-    /// The keys of the range so far, whether they pass or not.
+    /// The number of keys seen so far, including those that were filtered out.
     pub count: i64,
 }
 
@@ -126,7 +128,7 @@ impl<'a> Listing<'a> {
         Listing { draft, request, rest: key_range(&request.key, &request.range_end), wanted, count: 0 }
     }
 
-    /// Some more keys, perhaps none; `None` at the end. After a failure it may be called again.
+    /// Returns the next page, which may be empty, or `None` at the end. May be called again after an error.
     pub async fn next(&mut self) -> Result<Option<Vec<KeyValue>>, Error> {
         let (Some(range), request) = (&self.rest, self.request) else { return Ok(None) };
         let revision = (request.revision > 0).then_some(request.revision);
@@ -144,7 +146,7 @@ impl<'a> Listing<'a> {
         self.wanted -= kvs.len();
         if request.keys_only && !request.is_sorted_by_value() {
             for kv in &mut kvs {
-                // A slice could keep its whole page in memory.
+                // Copy the key, because a slice could keep the buffer of the whole page alive.
                 (kv.key, kv.value) = (Bytes::copy_from_slice(&kv.key), Bytes::new());
             }
         }
@@ -152,7 +154,8 @@ impl<'a> Listing<'a> {
     }
 }
 
-/// Reads the first page of a [`Listing`] before the head, and the first page of its count. Gives their bytes.
+/// Prefetches the first page of a [`Listing`], and the first page of keys to count, before the head is read. Returns
+/// their size in bytes.
 pub(super) async fn read_ahead(view: &View<'_>, request: &RangeRequest) -> Result<usize, Error> {
     let Some(mut range) = key_range(&request.key, &request.range_end) else { return Ok(0) };
     let mut bytes = 0;
@@ -173,13 +176,13 @@ pub(super) async fn read_ahead(view: &View<'_>, request: &RangeRequest) -> Resul
     Ok(bytes + view.read_ahead(&counted, want_keys()).await?.map_or(0, |(page_bytes, _)| page_bytes))
 }
 
-/// Answers `request`, whose revision is checked already.
+/// Evaluates `request`. The caller must already have checked its revision.
 pub(crate) async fn read(
     draft: &Draft<'_>,
     request: &RangeRequest,
     budget: &mut Budget<'_>,
 ) -> Result<RangeResponse, Error> {
-    // One key beyond the limit shows that there are more.
+    // Keep one key beyond the limit, to detect whether there are more.
     let wanted = request.keys_max().saturating_add(1);
     let mut listing = Listing::new(draft, request, request.keys_wanted());
     let mut kvs = Vec::new();
@@ -200,13 +203,14 @@ pub(crate) async fn read(
     Ok(RangeResponse { header: ResponseHeader::at(draft.revision().await?), kvs, more, count: listing.count })
 }
 
-/// Sorts `kvs`, and drops all but the first `count`. Equal ones stay in the order of their keys.
+/// Sorts `kvs` in the request's order and keeps the first `count`. Ties stay in key order.
 fn keep_first(kvs: &mut Vec<KeyValue>, count: usize, request: &RangeRequest, budget: &mut Budget<'_>) {
     kvs.sort_by(|a, b| request.compare(a, b));
     budget.give_back(kvs.drain(count.min(kvs.len())..).map(|kv| bytes_of(&kv)).sum());
 }
 
-/// The number of keys in `range`, with the help of an earlier page of the same list.
+/// Returns the number of keys in `range`, reusing the cached count from an earlier page of the same range read if
+/// possible.
 async fn count_rest(draft: &Draft<'_>, range: KeyRange, revision: Option<i64>) -> Result<i64, Error> {
     if draft.view.is_of_sequencer() {
         return count(draft, range, revision).await;

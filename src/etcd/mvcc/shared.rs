@@ -1,4 +1,5 @@
-//! The state that the keyspaces of a node share: the node itself, and the limits that they divide among them.
+//! The state that all keyspaces on a node share: the interfaces to the node, and the resources that they divide among
+//! themselves.
 
 use std::{
     sync::{
@@ -21,31 +22,34 @@ use crate::{
     host::{Host, Limits, Permit, Pool, Scan, Storage},
 };
 
-/// Reads of the log from the cluster that a node makes at once.
+/// The maximum number of concurrent log reads that a node sends to the cluster.
 pub(super) const LOG_READERS: usize = 4;
 
-/// Pages of lists that a node reads at once. More would only wait at the stores, which refuse them after a while.
+/// The maximum number of pages of range reads that a node reads concurrently. More would only queue at the stores,
+/// which reject them after a while.
 const PAGES_MAX: usize = 32;
 
+/// The node's interfaces, limits and resources, which all of its keyspaces share.
 pub(crate) struct Shared {
     pub host: Box<dyn Host>,
     pub storage: Box<dyn Storage>,
     pub limits: Limits,
-    /// The number of keyspaces, which share the memory for tails equally.
+    /// The number of keyspaces on this node. Each gets an equal share of the memory for log tails.
     keyspaces: AtomicUsize,
-    /// One for each watcher.
+    /// Limits the number of watchers, each of which holds one permit.
     watchers: Arc<Semaphore>,
-    /// Counts the times that an answer or an event has found no memory.
+    /// The number of times that a response or an event could not get memory.
     shortages: AtomicU64,
-    /// One for each streaming call.
+    /// Limits the number of streaming calls, each of which holds one permit.
     streams: Arc<Semaphore>,
-    /// One for each read of the log from the cluster, whose answer has up to a page.
+    /// Limits the concurrent log reads from the cluster, each of which returns up to one page.
     log_readers: Semaphore,
-    /// One for each byte of the pages that lists have read and not yet corrected.
+    /// Limits the size of the pages that range reads have fetched but not yet corrected from the log. One permit is one
+    /// byte.
     page_bytes: Arc<Semaphore>,
-    /// The value of [`rows::default_owner`], which is written once.
+    /// The cached value of the row [`rows::default_owner`], which never changes once written.
     default_owner: OnceLock<Bytes>,
-    /// Taken while this node runs the repair after a [restore](super::restore).
+    /// A single permit, held while this node runs the repair after a [restore](super::restore).
     repair: Arc<Semaphore>,
 }
 
@@ -68,22 +72,22 @@ impl Shared {
         }
     }
 
-    /// Gives the number of a new keyspace.
+    /// Registers a new keyspace and returns its number.
     pub(super) fn add_keyspace(&self) -> u64 {
         self.keyspaces.fetch_add(1, SeqCst) as u64
     }
 
-    /// The part of `bytes` that each keyspace gets.
+    /// Returns one keyspace's equal share of `bytes`.
     pub fn share_of(&self, bytes: usize) -> usize {
         bytes / self.keyspaces.load(SeqCst)
     }
 
-    /// Counts a watcher, unless the node has too many.
+    /// Acquires a permit for a watcher. Returns `None` if the node has too many watchers.
     pub fn watcher_place(&self) -> Option<OwnedSemaphorePermit> {
         self.watchers.clone().try_acquire_owned().ok()
     }
 
-    /// Counts a call that may last for ever, unless the node has too many.
+    /// Acquires a permit for a long-lived call. Fails if the node has too many of them.
     pub fn stream_place(&self) -> Result<OwnedSemaphorePermit, Error> {
         let place = self.streams.clone().try_acquire_owned();
         place.map_err(|_| Error::unavailable("this node has too many streams (limits.watchers-max)"))
@@ -101,7 +105,7 @@ impl Shared {
         self.page_bytes.clone()
     }
 
-    /// Takes memory for a response.
+    /// Reserves memory for a response, and records a shortage if the pool is exhausted.
     pub fn memory(&self, pool: Pool, bytes: usize) -> Option<Permit<'static>> {
         let permit = self.host.memory(pool, bytes);
         if permit.is_none() {
@@ -110,22 +114,24 @@ impl Shared {
         permit
     }
 
-    /// A call has found no memory, so connections which do not read are closed sooner.
+    /// Records that a call could not get memory. During a shortage, connections whose clients do not read their
+    /// responses are closed sooner.
     pub fn note_shortage(&self) {
         self.shortages.fetch_add(1, SeqCst);
     }
 
-    /// The number of those calls so far.
+    /// Returns the number of memory shortages recorded so far.
     pub fn shortages(&self) -> u64 {
         self.shortages.load(SeqCst)
     }
 
-    /// The user who is known to have inherited the keyspace of the time without users.
+    /// Returns the user who inherited the default keyspace, if this node has already read that row.
     pub fn default_owner(&self) -> Option<&Bytes> {
         self.default_owner.get()
     }
 
-    /// The user who has inherited the keyspace of the time without users. Until there is one, each call costs a read.
+    /// Returns the user who inherited the default keyspace. Until there is such a user, each call reads from the
+    /// cluster.
     pub async fn read_default_owner(&self) -> Result<Option<&Bytes>, Error> {
         if self.default_owner.get().is_none()
             && let Some(owner) = self.storage.get(rows::default_owner()).await?
@@ -135,20 +141,21 @@ impl Shared {
         Ok(self.default_owner.get())
     }
 
-    /// The longest retention among the nodes that serve etcd's clients, so that it does not depend on where a sequencer
-    /// runs. Zero, with which only clients compact, is the longest.
+    /// Returns the longest retention period among the nodes that serve etcd clients, so that compaction does not depend
+    /// on where the sequencer runs. Zero disables automatic compaction, and therefore counts as the longest.
     pub fn retention(&self) -> Duration {
         let named = self.host.nodes().into_iter().filter_map(|node| node.retention);
         named.max_by_key(|retention| (retention.is_zero(), *retention)).unwrap_or(self.limits.retention)
     }
 
-    /// Whether a client of etcd or a tool has reserved the range. It fails before the cluster knows the layer.
+    /// Returns whether an etcd client or an admin tool has reserved the layer's key range. Fails until this node has
+    /// registered with Prophet.
     pub async fn is_in_use(&self) -> Result<bool, Error> {
         self.host.demand_registered()?;
         self.host.is_reserved().await
     }
 
-    /// The names of the keyspaces that have a row.
+    /// Returns the names of all keyspaces that have at least one row.
     pub async fn names(&self) -> Result<Vec<String>, Error> {
         let (mut names, mut rest) = (Vec::new(), rows::keyspaces());
         while self.is_in_use().await?
@@ -166,7 +173,8 @@ impl Shared {
         Ok(rows.into_iter().map(|(key, _)| key).chain(next).next())
     }
 
-    /// The header of a response at `revision`. No term means anything for a keyspace.
+    /// Returns the response header for `revision`. The raft term is always 1, because no term is meaningful for a
+    /// keyspace.
     pub fn header(&self, revision: i64) -> Option<ResponseHeader> {
         let (cluster_id, member_id) = self.host.identity();
         Some(ResponseHeader { cluster_id, member_id, revision, raft_term: 1 })

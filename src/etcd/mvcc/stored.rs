@@ -1,4 +1,5 @@
-//! Reads the current rows as they are stored, which is the first half of a [view](super::view)'s read.
+//! Reads the current rows as they are stored. This is the first half of a [view](super::view)'s read, which then
+//! corrects them from the log.
 
 use bytes::Bytes;
 use matrixkv_base::{invariant::invariant, probe::probe, types::KeyRange};
@@ -14,18 +15,18 @@ use crate::{
     host::{Queue, Recency, Recent, Scan},
 };
 
-/// A page of rows that the log has not corrected yet.
+/// A page of stored rows that has not been corrected from the log yet.
 #[derive(Clone)]
 pub(super) struct Stored {
     pub page: Page,
-    /// Of the keyspace, before the rows were read.
+    /// The generation of the keyspace before the rows were read.
     pub generation: u64,
-    /// The rows are at least as new as this one.
+    /// An applied revision. The rows reflect at least all events up to it.
     pub mark: i64,
 }
 
 impl Stored {
-    /// The first rows of `range`. `before` is a head from before now.
+    /// Reads the first rows of `range`. `before` must be a head that was read before this call.
     pub async fn read(
         mirror: &Mirror,
         range: &KeyRange,
@@ -34,7 +35,7 @@ impl Stored {
         queue: Queue,
     ) -> Result<Stored, Error> {
         let generation = before.generation;
-        // The log decides about this key, and the applier may be holding its row.
+        // Skip the row: a recent event determines the key's contents anyway, and the applier may have the row locked.
         if want == Want::Key && mirror.has_recent_event(range, before) {
             return Ok(Stored { page: Page::default(), generation, mark: before.applied });
         }

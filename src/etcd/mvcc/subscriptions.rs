@@ -1,6 +1,6 @@
-//! Wakes only the watchers that a revision concerns, so that idle ones cost a write nothing.
+//! Wakes only the watchers that a revision affects, so that idle watchers add no cost to a write.
 //!
-//! Invariant: a subscription that rests has had no event since it began to, up to the head that its node knows
+//! Invariant: a parked subscription has had no event since it was parked, up to the head that its node has cached
 //! (test `a_revision_wakes_its_own_watchers_and_a_gap_wakes_all`).
 
 use std::{
@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 
 use super::batch::Batch;
 
-/// The subscriptions of one keyspace on one node. Its clones are one.
+/// The subscriptions to one keyspace on one node. Clones share the same state.
 #[derive(Clone, Default)]
 pub(crate) struct Subscriptions(Arc<Mutex<Table>>);
 
@@ -28,10 +28,10 @@ struct Table {
     index: RangeIndex<Entry>,
     count: usize,
     listeners: usize,
-    /// Notified when there is a first listener.
+    /// Notified when the number of listeners rises from zero to one.
     first_listener: Arc<Notify>,
     next_number: u64,
-    /// The events up to this revision have woken their subscriptions.
+    /// The revision up to which all events have woken their subscriptions.
     revision: i64,
 }
 
@@ -41,21 +41,21 @@ struct Entry {
     is_resting: Arc<AtomicBool>,
 }
 
-/// Wakes the task that has some subscriptions.
+/// Wakes the task that owns a set of subscriptions.
 #[derive(Default)]
 struct Alarm {
-    /// The id of each that was woken, and the first revision that may have an event for it.
+    /// Maps the id of each woken subscription to the first revision that may have an event for it.
     woken: Mutex<BTreeMap<i64, i64>>,
     rung: Notify,
 }
 
-/// A call that waits for events.
+/// The handle through which a call, such as a watch stream, subscribes to key ranges and waits for events.
 pub(crate) struct Listener {
     subscriptions: Subscriptions,
     alarm: Arc<Alarm>,
 }
 
-/// The interest in a range, until it is dropped. It begins awake.
+/// A registration for the events in a key range, which lasts until it is dropped. A new subscription is not parked.
 pub(crate) struct Subscription {
     subscriptions: Subscriptions,
     pub range: KeyRange,
@@ -68,12 +68,13 @@ impl Subscriptions {
         self.0.lock().expect("no holder panics")
     }
 
-    /// Whether a call waits for events, so that the node should read each new revision at once.
+    /// Returns whether any call is waiting for events, in which case the node should fetch each new revision
+    /// immediately.
     pub fn has_listeners(&self) -> bool {
         self.lock().listeners > 0
     }
 
-    /// Resolves when a first listener has come since it last did.
+    /// Resolves once the number of listeners has risen from zero to one since this method last resolved.
     pub async fn first_listener(&self) {
         let first = self.lock().first_listener.clone();
         first.notified().await;
@@ -92,7 +93,7 @@ impl Subscriptions {
         self.lock().count
     }
 
-    /// `alarm` will name the subscription by `id`.
+    /// Registers a subscription to `range`. When it is woken, `alarm` reports it under `id`.
     fn add(&self, range: KeyRange, id: i64, alarm: &Arc<Alarm>) -> Subscription {
         let (mut table, is_resting) = (self.lock(), Arc::<AtomicBool>::default());
         let number = table.next_number;
@@ -101,7 +102,8 @@ impl Subscriptions {
         Subscription { subscriptions: self.clone(), range, number, is_resting }
     }
 
-    /// The known head has reached `revision`. `batches` are the rows of the log that were read with it.
+    /// Wakes the subscriptions affected by the events up to `revision`, the revision of the new head. `batches` are the
+    /// log rows that were read with that head. If they leave a gap, all subscriptions are woken.
     pub fn advance(&self, revision: i64, batches: &[Arc<Batch>]) {
         let mut table = self.lock();
         for batch in batches {
@@ -120,7 +122,8 @@ impl Subscriptions {
         }
     }
 
-    /// The known head is at `revision`, and does not follow from the one before it.
+    /// Wakes all subscriptions and continues at `revision`. Called when the new head does not descend from the previous
+    /// one.
     pub fn restart(&self, revision: i64) {
         let mut table = self.lock();
         table.wake(&KeyRange::all());
@@ -141,17 +144,17 @@ impl Table {
 
 impl Listener {
     pub fn subscribe(&self, range: KeyRange, id: i64) -> Subscription {
-        // An earlier subscription may have had this id.
+        // Clear any wakeup left over from an earlier subscription with the same id.
         self.alarm.woken.lock().expect("no holder panics").remove(&id);
         self.subscriptions.add(range, id, &self.alarm)
     }
 
-    /// The subscriptions that were woken since the last call, each with the first revision that it must look at.
+    /// Returns the ids of the subscriptions woken since the last call, each with the first revision that may affect it.
     pub fn take_woken(&self) -> BTreeMap<i64, i64> {
         std::mem::take(&mut self.alarm.woken.lock().expect("no holder panics"))
     }
 
-    /// Resolves when a subscription has been woken since it last did.
+    /// Resolves once a subscription has been woken since this method last resolved.
     pub async fn woken(&self) {
         self.alarm.rung.notified().await;
     }
@@ -164,7 +167,8 @@ impl Drop for Listener {
 }
 
 impl Subscription {
-    /// Rests until an event comes, if its owner has seen all revisions before `next` and none later is known.
+    /// Parks the subscription until its next event, and returns whether that succeeded. The owner must have processed
+    /// all revisions before `next`. Fails if the node already knows the revision `next`.
     pub fn rest(&self, next: i64) -> bool {
         let table = self.subscriptions.lock();
         self.is_resting.store(table.revision < next, SeqCst);

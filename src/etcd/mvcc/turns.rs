@@ -1,5 +1,5 @@
-//! The turns of one keyspace at what its node shares among all. Its readers wait here, so a reader of another keyspace
-//! never has a crowd before it.
+//! Gives each keyspace fair access to the read resources of its node. Readers first queue within their own keyspace, so
+//! a busy keyspace cannot put a long queue in front of the readers of another.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,16 +12,18 @@ use crate::{
     host::Queue,
 };
 
+/// The queues in which the readers of one keyspace wait for the node's shared resources.
 pub(super) struct Turns {
     shared: Arc<Shared>,
     number: u64,
-    /// One less than the node has.
+    /// Limits this keyspace's concurrent log reads to one less than the node's limit, which leaves room for other
+    /// keyspaces.
     log_readers: Semaphore,
-    /// Taken by the one list that waits in the node's queue for a page.
+    /// A single permit, held by the one range read of this keyspace that may wait in the node's queue for page memory.
     next_list: Semaphore,
 }
 
-/// The memory for a page of a list, until it is dropped.
+/// Holds the memory for one page of a range read until it is dropped.
 pub(super) struct PageTurn(OwnedSemaphorePermit);
 
 impl Turns {
@@ -29,24 +31,26 @@ impl Turns {
         Turns { shared, number, log_readers: Semaphore::new(LOG_READERS - 1), next_list: Semaphore::new(1) }
     }
 
-    /// The queue of its clients' scans at the stores.
+    /// Returns the queue in which the scans of this keyspace's clients wait at the stores.
     pub fn queue(&self) -> Queue {
         Queue::Clients(self.number)
     }
 
-    /// Waits until a page of the log may be read from the cluster.
+    /// Waits for the permits to read one page of the log from the cluster.
     pub async fn read_log(&self) -> [SemaphorePermit<'_>; 2] {
         let own = self.log_readers.acquire().await;
         [own, self.shared.log_readers().acquire().await].map(|permit| permit.expect("they are never closed"))
     }
 
-    /// The turn for a page, if no list waits.
+    /// Acquires the memory for one page without waiting. Returns `None` if there is none, or if another range read is
+    /// already waiting.
     pub fn try_page(&self) -> Option<PageTurn> {
         let _next = self.next_list.try_acquire().ok()?;
         self.shared.page_bytes().try_acquire_many_owned(self.shared.limits.part_bytes as u32).ok().map(PageTurn)
     }
 
-    /// Waits up to `timeout` for that turn. The caller must have no other, or all lists could wait for each other.
+    /// Waits up to `timeout` for the memory for one page. The caller must not hold another page, or range reads could
+    /// deadlock.
     pub async fn page(&self, timeout: Duration) -> Result<PageTurn, Error> {
         if let Some(turn) = self.try_page() {
             return Ok(turn);
@@ -61,7 +65,7 @@ impl Turns {
 }
 
 impl PageTurn {
-    /// The page is read, and has only so many bytes.
+    /// Releases all but `bytes` of the memory, once the page has been read and its size is known.
     pub fn shrink(&mut self, bytes: usize) {
         drop(self.0.split(self.0.num_permits().saturating_sub(bytes)));
     }

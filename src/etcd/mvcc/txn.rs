@@ -1,7 +1,8 @@
-//! Evaluates a transaction on a draft. A single range, put or deletion is a transaction with that one operation.
+//! Evaluates a transaction on a draft. A single range, put or delete request is treated as a transaction with one
+//! operation.
 //!
-//! As in etcd, all compares see the keyspace as it was before the transaction, also those of nested ones, and the
-//! chosen operations are checked before the first of them runs.
+//! As in etcd, all compares, including those of nested transactions, see the keyspace as it was before the transaction.
+//! All selected operations are validated before the first one runs.
 
 use std::{cmp::Ordering, collections::BTreeSet};
 
@@ -20,7 +21,7 @@ use crate::{
 
 const COMPARE_VALUE: i32 = 3;
 
-/// Tells which leases exist, for puts.
+/// A callback that returns whether a lease exists, used to validate puts.
 pub(crate) type HasLease<'a> = &'a (dyn Fn(i64) -> bool + Sync);
 
 impl TxnRequest {
@@ -28,12 +29,12 @@ impl TxnRequest {
         self.has(|op| !matches!(op, Op::Range(_)))
     }
 
-    /// Whether it may read at a revision that it names.
+    /// Returns whether any range operation in the transaction specifies an explicit revision.
     pub(crate) fn names_revision(&self) -> bool {
         self.has(|op| matches!(op, Op::Range(range) if range.revision > 0))
     }
 
-    /// Adds the single keys that it may read or change.
+    /// Adds the individual keys that the transaction may read or write to `keys`. Key ranges are skipped.
     pub(crate) fn add_keys(&self, keys: &mut BTreeSet<Bytes>) {
         let compared = self.compare.iter().filter(|compare| compare.range_end.is_empty());
         keys.extend(compared.map(|compare| compare.key.clone()));
@@ -48,7 +49,7 @@ impl TxnRequest {
         }
     }
 
-    /// Its first key, by which it is measured.
+    /// Returns the transaction's first key, to which the metrics attribute the request.
     pub(crate) fn first_key(&self) -> Bytes {
         let of_op = |op| match op {
             Op::Range(range) => range.key.clone(),
@@ -68,7 +69,8 @@ impl TxnRequest {
     }
 }
 
-/// Runs a valid transaction as one revision. If it fails with the revision open, the draft must be dropped.
+/// Runs a validated transaction, which creates at most one revision. If it fails while that revision is in progress,
+/// the draft must be discarded.
 pub(crate) async fn run(
     draft: &mut Draft<'_>,
     txn: &TxnRequest,
@@ -78,7 +80,7 @@ pub(crate) async fn run(
     let mut outcomes = Vec::new();
     let mut chosen = Vec::new();
     choose(draft, txn, &mut outcomes, &mut chosen).await?;
-    // etcd reports a wrong put before a wrong range.
+    // Validate the puts first, because etcd reports an invalid put before an invalid range.
     for op in &chosen {
         if let Op::Put(put) = op {
             if (put.ignore_value || put.ignore_lease) && draft.get(&put.key).await?.is_none() {
@@ -103,7 +105,8 @@ pub(crate) async fn run(
     Ok(TxnResponse { header: ResponseHeader::at(draft.revision().await?), ..response })
 }
 
-/// Decides the branch of `txn` and of each nested one on the way, and lists their other operations.
+/// Evaluates the compares of `txn` and of the nested transactions in the selected branches. Appends the results to
+/// `outcomes`, and the selected operations other than transactions to `chosen`.
 fn choose<'a, 't: 'a>(
     draft: &'a Draft<'_>,
     txn: &'t TxnRequest,
@@ -127,7 +130,7 @@ fn choose<'a, 't: 'a>(
     .boxed()
 }
 
-/// Whether all keys of `compare` pass it.
+/// Returns whether `compare` holds for all keys in its range.
 async fn holds(draft: &Draft<'_>, compare: &Compare) -> Result<bool, Error> {
     let (mut rest, mut has_keys) = (key_range(&compare.key, &compare.range_end), false);
     while let Some(range) = rest {
@@ -138,7 +141,7 @@ async fn holds(draft: &Draft<'_>, compare: &Compare) -> Result<bool, Error> {
         has_keys |= !page.kvs.is_empty();
         rest = page.next.map(|start| KeyRange { start, end: range.end });
     }
-    // A missing key has zeros for its numbers, but no value at all.
+    // For a missing key, numeric targets compare as zero, while a comparison of the value always fails.
     Ok(has_keys || compare.target != COMPARE_VALUE && passes(&KeyValue::default(), compare))
 }
 
@@ -158,7 +161,8 @@ fn passes(kv: &KeyValue, compare: &Compare) -> bool {
     }
 }
 
-/// `outcomes` are those of [`choose`], the next one last.
+/// Executes the selected branch of `txn`. `outcomes` holds the results of [`choose`] in reverse order, so that the next
+/// one can be popped.
 fn execute<'a>(
     draft: &'a mut Draft<'_>,
     txn: &'a TxnRequest,

@@ -1,11 +1,12 @@
-//! Reads a keyspace at one revision, from rows that may be older or newer than that.
+//! Reads a keyspace at one revision, using current rows that may be older or newer than that revision.
 //!
-//! The order is the mark, the rows, the head, and then the log from the lower of mark and revision up to that head. A
-//! key without an event there had no change in all that time, so its row is right. Any other key has the contents after
-//! its last event up to the revision, or else those before its first later one.
+//! A read takes four steps, in this order: it notes the applied revision, reads the rows, reads the head, and then
+//! reads the log up to that head, starting at the lower of the applied and the requested revision. A key without an
+//! event in that part of the log has not changed, so its row is correct. Any other key gets the contents after its last
+//! event up to the requested revision or, if there is none, the contents before its first later event.
 //!
-//! The rows mostly come from this node's own replica, see [`super::marks`]. A request reads them [ahead](super::ahead), so
-//! that one head serves them all, and it takes one round trip.
+//! The rows usually come from this node's own replica, see [`super::marks`]. A request [prefetches](super::ahead) them,
+//! so that one read of the head covers them all and the request needs only one round trip.
 
 use std::{
     sync::{Mutex, MutexGuard, OnceLock},
@@ -26,27 +27,29 @@ use crate::{
     host::{Budget, Permit, Pool, Queue},
 };
 
-/// A read begins again so often if the log was trimmed under it.
+/// The maximum number of attempts of a read. A read is retried if the log is trimmed while it runs.
 const TRIES: usize = 4;
 
-/// Hears of each step of a sequencer's work, so that a long round is not taken for one that hangs.
+/// Is notified of each step of a sequencer's work, so that a long round is not mistaken for a hung one.
 pub(crate) trait Observer: Sync {
     fn note_progress(&self);
 }
 
+/// A consistent, read-only view of a keyspace at one revision.
 pub(crate) struct View<'a> {
     pub mirror: &'a Mirror,
-    /// The first read sets it, so that it needs only one sync.
+    /// The head that fixes the view's revision. The first read sets it lazily, so that this read needs only one sync.
     head: OnceLock<Head>,
-    /// A sequencer needs no sync, since its commit shows that the head has not changed.
+    /// Set if the view belongs to a sequencer. Such a view never syncs, because the sequencer's commit verifies that
+    /// the head is unchanged.
     sequencer: Option<&'a dyn Observer>,
-    /// The time for which a page may wait for its memory.
+    /// The maximum time to wait for the memory for a page.
     patience: Duration,
-    /// Rows that were read before the head.
+    /// Rows that were prefetched before the head was read.
     ahead: Mutex<Vec<Early>>,
 }
 
-/// Rows that wait for a head, with their memory.
+/// Rows that were read before the head, along with the permits for their memory.
 struct Early {
     range: KeyRange,
     want: Want,
@@ -56,12 +59,12 @@ struct Early {
 }
 
 impl<'a> View<'a> {
-    /// The keyspace at a moment after now.
+    /// Returns a linearizable view, whose revision is fixed by a read of the head that begins after this call.
     pub fn new(mirror: &'a Mirror, patience: Duration) -> View<'a> {
         View { mirror, head: OnceLock::new(), sequencer: None, patience, ahead: Mutex::default() }
     }
 
-    /// The keyspace at `head`. No result counts until the head is found unchanged.
+    /// Returns a sequencer's view at `head`. Its results are valid only once the head is confirmed to be unchanged.
     pub fn of_sequencer(mirror: &'a Mirror, head: Head, observer: &'a dyn Observer) -> View<'a> {
         View { mirror, head: head.into(), sequencer: Some(observer), patience: Duration::ZERO, ahead: Mutex::default() }
     }
@@ -70,7 +73,7 @@ impl<'a> View<'a> {
         self.sequencer.is_some()
     }
 
-    /// A read or a staged part is done.
+    /// Tells the sequencer, if any, that a read or the write of a staged part has completed.
     pub(super) fn note_progress(&self) {
         self.sequencer.iter().for_each(|sequencer| sequencer.note_progress());
     }
@@ -83,9 +86,10 @@ impl<'a> View<'a> {
         Ok(self.head.get_or_init(|| head))
     }
 
-    /// The contents of a key, at the revision of the view.
+    /// Returns the contents of `key` at the view's revision.
     pub async fn get(&self, key: &[u8]) -> Result<Option<KeyValue>, Error> {
-        // A key that is not cached needs its row before the head, or it would take two syncs.
+        // Check the cache before reading the head. An uncached key's row must be read first, or the read would need two
+        // syncs.
         if self.mirror.has_cached(key)
             && let Some(kv) = self.mirror.cached(key, self.head().await?)
         {
@@ -93,7 +97,7 @@ impl<'a> View<'a> {
             return Ok(Some(kv));
         }
         let kv = Box::pin(self.page(&KeyRange::of_key(key), Want::Key, None)).await?.kvs.pop();
-        // A sequencer's read may be wrong, since nothing has shown yet that its head is current.
+        // Do not cache a sequencer's read: its head is not confirmed yet, so the result may be stale.
         if let Some(kv) = kv.as_ref().filter(|_| !self.is_of_sequencer()) {
             self.mirror.cache(kv, self.head().await?);
         }
@@ -104,8 +108,8 @@ impl<'a> View<'a> {
         self.ahead.lock().expect("no holder panics")
     }
 
-    /// Reads the rows for a later [`Self::page`] with the same arguments. Gives their bytes and the start of the next page,
-    /// or `None` if a further page of a list would have to wait.
+    /// Prefetches the rows for a later call of [`Self::page`] with the same arguments. Returns their size and the start
+    /// of the next page, or `None` if the view already holds a page and would have to wait for the memory for another.
     pub(super) async fn read_ahead(
         &self,
         range: &KeyRange,
@@ -131,11 +135,12 @@ impl<'a> View<'a> {
     fn take_early(&self, range: &KeyRange, want: Want) -> Option<Stored> {
         let mut ahead = self.ahead();
         let place = ahead.iter().position(|early| early.want == want && early.range == *range)?;
-        // A compare and an operation often name the same key.
+        // Keep a single key after use, because a compare and an operation often refer to the same key.
         Some(if want == Want::Key { ahead[place].stored.clone() } else { ahead.remove(place).stored })
     }
 
-    /// The sync after this may take long, and meanwhile further reads get their pages. So the rows count as an answer.
+    /// Reads the stored rows of a page, and charges them to the memory for responses. The sync that follows may be
+    /// slow, and other reads keep fetching pages in the meantime.
     async fn read_rows(&self, range: &KeyRange, want: Want, mut turn: Option<PageTurn>) -> Result<Early, Error> {
         let before = match self.mirror.known() {
             Some(known) => known,
@@ -150,7 +155,7 @@ impl<'a> View<'a> {
         Ok(Early { range: range.clone(), want, stored, _turn: turn, _memory: budget.into_permits() })
     }
 
-    /// The rows of a page, and a head that was read after them.
+    /// Returns the stored rows of a page, and a head that was read after them.
     async fn rows_and_head(&self, range: &KeyRange, want: Want) -> Result<(Stored, Head), Error> {
         if self.is_of_sequencer() {
             let head = self.head().await?;
@@ -174,7 +179,7 @@ impl<'a> View<'a> {
         Ok((early.stored, head))
     }
 
-    /// The first keys of `range`, at an earlier revision or at that of the view.
+    /// Returns the first page of `range` at `revision`, or at the view's revision if that is `None`.
     pub async fn page(&self, range: &KeyRange, want: Want, revision: Option<i64>) -> Result<Page, Error> {
         for _ in 0..TRIES {
             let (Stored { mut page, generation, mark }, after) = self.rows_and_head(range, want).await?;
@@ -195,7 +200,8 @@ impl<'a> View<'a> {
         Err(Error::torn("the log lacks a revision that is not compacted"))
     }
 
-    /// Makes a page of rows right for `revision`. It ends the page early if the log has too much to add.
+    /// Corrects a page of stored rows to their state at `revision`, using the log. Ends the page early if the log adds
+    /// too much data to it.
     async fn correct(
         &self,
         page: &mut Page,
@@ -216,7 +222,7 @@ impl<'a> View<'a> {
         let for_all_pages = if is_costly { self.overlay_of_list(range, revision, after, head) } else { None };
         let of_page = || Overlay::new(head, revision, window.clone(), after, page_bytes);
         let mut overlay = self.extend(for_all_pages.unwrap_or_else(of_page), head).await?;
-        // New events of earlier pages have taken the room of this one.
+        // New events for earlier pages have evicted this page's keys from the shared overlay, so build a separate one.
         if !overlay.range.contains(&window.start) {
             overlay = self.extend(of_page(), head).await?;
         }
@@ -233,7 +239,7 @@ impl<'a> View<'a> {
         Ok(())
     }
 
-    /// Adds the events up to `head`.
+    /// Adds the log's events up to `head` to `overlay`.
     async fn extend(&self, mut overlay: Overlay, head: &Head) -> Result<Overlay, Error> {
         let (range, until) = (overlay.range.clone(), overlay.until);
         self.mirror.visit_log(&range, until, head, |event| overlay.add(event)).await?;
@@ -241,7 +247,8 @@ impl<'a> View<'a> {
         Ok(overlay)
     }
 
-    /// The overlay of an earlier page of the same list, or a new one for all of `range` if there is memory for it.
+    /// Returns the overlay that an earlier page of the same range read has cached, or a new one for all of `range`.
+    /// Returns `None` if there is no memory for a new one.
     fn overlay_of_list(&self, range: &KeyRange, revision: i64, after: i64, head: &Head) -> Option<Overlay> {
         let mirror = self.mirror;
         if let Some(kept) = mirror.overlays(|kept| kept.take(head, revision, range, after)) {

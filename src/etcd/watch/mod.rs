@@ -1,4 +1,5 @@
-//! Watchers follow the log, so they can resume on any node, and share that node's tail.
+//! etcd watches. Watchers read their events from the keyspace's log, so they can resume on any node, and all watchers
+//! on a node share its cached log tail.
 
 mod stream;
 mod watcher;

@@ -1,8 +1,8 @@
-//! The watchers of one stream, and the responses that are due for them.
+//! The watchers of one watch stream, and the responses that are pending for them.
 //!
 //! Invariants:
-//! - a watcher gets each event once and in order, or is canceled (workload `etcd`);
-//! - a notification of progress follows all events up to its revision (test `progress_follows_all_events`).
+//! - a watcher receives each event exactly once and in order, or is canceled (workload `etcd`);
+//! - a progress notification is sent only after all events up to its revision (test `progress_follows_all_events`).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,35 +30,36 @@ use crate::{
     mvcc::{Listener, Mirror},
 };
 
-/// The id in a response that concerns no single watcher.
+/// The watch id of a response that does not belong to a particular watcher.
 const NO_WATCHER: i64 = -1;
-/// A quiet watcher that has asked for it is told the revision at this interval.
+/// The interval of the progress notifications for idle watchers that have set `progress_notify`.
 const PROGRESS_EVERY: Duration = Duration::from_secs(5);
-/// Bytes of responses after which the stream waits for its client, before it serves further watchers.
+/// The response size after which a round stops serving watchers, so that the stream first waits for its client to read.
 const ROUND_BYTES: usize = 1 << 20;
 
+/// The server side of one watch stream. Each *round* produces the responses for a stretch of the log.
 pub(crate) struct Stream<'a> {
     mirror: &'a Mirror,
     listener: Listener,
     watchers: BTreeMap<i64, Watcher>,
-    /// The watchers whose subscriptions do not rest. A round looks at no others.
+    /// The ids of the watchers whose subscriptions are not parked. A round looks for events only for these.
     awake: BTreeSet<i64>,
     next_id: i64,
     generation: u64,
-    /// The client has asked for the progress of all watchers, when the keyspace had this revision.
+    /// The keyspace's revision at the time of the client's pending progress request, if there is one.
     progress_wanted: Option<i64>,
-    /// When the quiet watchers are told the revision next.
+    /// The time of the next periodic progress notification for idle watchers.
     next_progress: Instant,
-    /// Whether the last round was for the watchers that are furthest behind.
+    /// Whether the last round served the watchers that are furthest behind.
     serves_oldest: bool,
     outbox: Vec<Bytes>,
 }
 
-/// When a stream needs its next round.
+/// When a watch stream should run its next round.
 #[derive(Clone, Copy)]
 pub(crate) enum Next {
     Now,
-    /// A read has failed, or there is no memory for events.
+    /// After a delay, because a read has failed or there is no memory for events.
     AfterPause,
     WhenWoken,
 }
@@ -90,27 +91,29 @@ impl<'a> Stream<'a> {
         !self.watchers.is_empty()
     }
 
-    /// Resolves when a resting watcher may have an event.
+    /// Resolves when a parked watcher may have a new event.
     pub async fn woken(&self) {
         self.listener.woken().await;
     }
 
-    /// The framed responses that are due.
+    /// Removes and returns the pending responses, as gRPC frames.
     pub fn take_responses(&mut self) -> Vec<Bytes> {
         mem::take(&mut self.outbox)
     }
 
-    /// Makes the responses for some of the events that the watchers lack, and the notifications of progress.
+    /// Queues the responses for the next events that the watchers need, and any progress notifications that are due.
     pub async fn round(&mut self) -> Result<Next, Error> {
         let head = self.mirror.known().expect("there was a sync").if_open()?;
-        // After the look at the head, so that each watcher with an event up to there is among them.
+        // Collect the woken watchers after reading the head, so that they include every watcher with an event up to
+        // that head.
         for (id, next) in self.listener.take_woken() {
             if let Some(watcher) = self.watchers.get_mut(&id) {
                 watcher.next = watcher.next.max(next);
                 self.awake.insert(id);
             }
         }
-        // Watchers that keep up take turns with those that begin far back.
+        // Alternate between the watchers that are nearly up to date and those that are far behind, so that neither
+        // starve.
         self.serves_oldest = !self.serves_oldest;
         buggify!(AnyEnv, Etcd, "etcd-watch-late");
         let has_all = self.advance(&head).await;
@@ -132,7 +135,8 @@ impl<'a> Stream<'a> {
         self.outbox.push(frame(&WatchResponse { header: self.mirror.shared.header(revision), watch_id, ..response }));
     }
 
-    /// Adds a watcher, or answers with the reason why not. A watcher without a start begins after `head`.
+    /// Creates a watcher, or queues a response with the reason for rejecting it. A watcher without a start revision
+    /// starts after `head`.
     pub fn create(&mut self, request: WatchCreateRequest, head: &Head) {
         self.drop_other_generation(head);
         if let Err(cancel_reason) = self.add(request, head) {
@@ -140,24 +144,24 @@ impl<'a> Stream<'a> {
         }
     }
 
-    /// Answers a request to create a watcher with a refusal. The other watchers of the stream go on.
+    /// Queues the rejection of a request to create a watcher. The other watchers of the stream are unaffected.
     pub fn refuse(&mut self, cancel_reason: String, head: &Head) {
         let refusal = WatchResponse { created: true, canceled: true, cancel_reason, ..Default::default() };
         self.respond(NO_WATCHER, head.revision, refusal);
     }
 
-    /// Ends a watcher at its client's wish.
+    /// Cancels a watcher at the client's request.
     pub fn remove(&mut self, id: i64) {
         let revision = self.mirror.known().map_or(0, |head| head.revision);
         self.cancel(id, revision, WatchResponse::default());
     }
 
-    /// Reports the progress once all watchers have got the events up to `revision`.
+    /// Requests a progress notification, which is sent once all watchers have received the events up to `revision`.
     pub fn ask_for_progress(&mut self, revision: i64) {
         self.progress_wanted = Some(revision);
     }
 
-    /// The error is the reason of the refusal.
+    /// Validates `request` and adds the watcher. An error is the cancel reason to send to the client.
     fn add(&mut self, mut request: WatchCreateRequest, head: &Head) -> Result<(), String> {
         let mirror = self.mirror;
         if request.start_revision < 0 {
@@ -182,10 +186,10 @@ impl<'a> Stream<'a> {
             self.next_id = id + 1;
         }
         let next = if request.start_revision == 0 { head.revision + 1 } else { request.start_revision };
-        // The keys are slices of a buffer of the connection.
+        // Drop the keys, because they are slices that would keep the connection's buffer alive.
         (request.key, request.range_end) = Default::default();
         request.filters = [PUT, DELETE].into_iter().filter(|kind| request.filters.contains(kind)).collect();
-        // The first revision has no events.
+        // Revision 1 has no events, so a watcher starts at revision 2 at the earliest.
         let subscription = self.listener.subscribe(range, id);
         self.watchers.insert(id, Watcher { id, request, subscription, next: next.max(2), is_quiet: true, _place });
         self.awake.insert(id);
@@ -205,17 +209,19 @@ impl<'a> Stream<'a> {
         }
     }
 
-    /// That makes a client read the keys again. `compact_revision` is the first revision at which a watch can begin.
+    /// Cancels a watcher with a compaction error, which makes its client read the keys again. `compact_revision` is the
+    /// first revision at which a new watch can start.
     fn cancel_as_compacted(&mut self, id: i64, head: &Head, compact_revision: i64, cancel_reason: String) {
         probe!(Etcd, "an etcd watcher is told that its revision is compacted");
         self.cancel(id, head.revision, WatchResponse { compact_revision, cancel_reason, ..WatchResponse::default() });
     }
 
-    /// Cancels all watchers if a tool has replaced the contents of the keyspace.
+    /// Cancels all watchers if an admin tool has replaced the contents of the keyspace.
     fn drop_other_generation(&mut self, head: &Head) {
         if self.generation != head.generation {
             self.generation = head.generation;
-            // A keyspace that was deleted has no compacted revision, and with a zero no client would read the keys again.
+            // A deleted keyspace has no compacted revision, but clients only read the keys again if the revision is not
+            // zero.
             let first = head.compacted.max(1);
             for id in Vec::from_iter(self.watchers.keys().copied()) {
                 self.cancel_as_compacted(id, head, first, "matrixkv: the keyspace was replaced".into());
@@ -223,7 +229,8 @@ impl<'a> Stream<'a> {
         }
     }
 
-    /// Serves some rows of the log to the watchers that are next to them. False if it must pause.
+    /// Reads a stretch of the log and delivers its events to the watchers positioned within it. Returns false if the
+    /// stream must pause before the next round.
     async fn advance(&mut self, head: &Head) -> bool {
         self.drop_other_generation(head);
         let behind = self.awake.iter().map(|id| self.watchers[id].next).filter(|next| *next <= head.revision);
@@ -233,7 +240,8 @@ impl<'a> Stream<'a> {
         let batches = match mirror.cached_log(first - 1, head) {
             Some(batches) => Ok(batches),
             None => {
-                // The rows count only if no tool has replaced the keyspace meanwhile.
+                // Rows read from the cluster are valid only if the keyspace was not replaced in the meantime, so check
+                // the generation afterwards.
                 let batches = mirror.log(first - 1, head).await;
                 if !mirror.sync().await.is_ok_and(|after| after.generation == head.generation) {
                     return false;
@@ -243,7 +251,8 @@ impl<'a> Stream<'a> {
         };
         match batches {
             Ok(mut batches) => {
-                // A notification of progress names the head, and must not be behind the events either.
+                // Drop rows beyond `head`: a progress notification reports the head's revision, which must not be
+                // behind the events sent.
                 batches.retain(|batch| batch.row.after < head.revision);
                 let last = batches.last().map_or(first, |batch| batch.row.last);
                 let (header, mut bytes) = (mirror.shared.header(0).unwrap_or_default(), 0);
@@ -252,7 +261,8 @@ impl<'a> Stream<'a> {
                     if !(first..=last).contains(&watcher.next) {
                         continue;
                     }
-                    // The rows in memory are bounded, but their parts are not, so that memory is granted before they are read.
+                    // The size of the rows is bounded, but that of their staged parts is not, so reserve memory before
+                    // reading the parts.
                     let staged = watcher.staged_bytes(mirror, &batches);
                     let granted = (staged > 0).then(|| mirror.shared.memory(Pool::Events, staged));
                     if matches!(granted, Some(None)) {
@@ -306,13 +316,13 @@ impl<'a> Stream<'a> {
         has_all
     }
 
-    /// Whether `watcher` has got all events up to `head`. A client resumes after a reported revision, so that must not
-    /// be before the start of the watcher either.
+    /// Returns whether `watcher` has received all events up to `head`. Returns false if it starts beyond the next
+    /// revision, because a client resumes after the reported revision and would then get events from before its start.
     fn is_at(&self, watcher: &Watcher, head: &Head) -> bool {
         watcher.next == head.revision + 1 || watcher.next <= head.revision && !self.awake.contains(&watcher.id)
     }
 
-    /// Answers a request for progress, once all watchers have got the events up to `head`.
+    /// Responds to a pending progress request, once all watchers have received the events up to `head`.
     fn report_progress(&mut self, head: &Head) {
         if self.progress_wanted.is_none_or(|wanted| wanted > head.revision) {
             return;
@@ -325,6 +335,8 @@ impl<'a> Stream<'a> {
         }
     }
 
+    /// Sends a progress notification to each watcher that wants them, is up to date, and had no event in the last
+    /// interval.
     fn notify_quiet(&mut self, head: &Head) {
         let is_due =
             |watcher: &&Watcher| watcher.request.progress_notify && watcher.is_quiet && self.is_at(watcher, head);

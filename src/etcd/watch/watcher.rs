@@ -1,4 +1,4 @@
-//! One watcher of a stream: its position in the log, and the responses that carry its events.
+//! One watcher of a watch stream: its position in the log, and the encoding of its events into responses.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -16,46 +16,48 @@ use crate::{
     mvcc::{Batch, Mirror, Subscription},
 };
 
-/// The number of [`WatchResponse::events`].
+/// The protobuf field number of [`WatchResponse::events`].
 const EVENTS_FIELD: u32 = 11;
-/// A response with so many bytes ends at the next revision. Most clients take 4 MiB at most.
+/// The size at which a watch response is ended at the next revision boundary. Most clients accept at most 4 MiB.
 const RESPONSE_BYTES: usize = 1 << 20;
 
 pub(crate) struct Watcher {
     pub id: i64,
     pub request: WatchCreateRequest,
     pub subscription: Subscription,
-    /// It has got all events before this revision. While its subscription rests, it has got the later ones too.
+    /// The first revision that the watcher has not been sent yet. While its subscription is parked, later revisions
+    /// have no events for it either.
     pub next: i64,
-    /// Whether it has got no event since the last notification of progress was due.
+    /// Whether the watcher has had no event since the last periodic progress notification was due.
     pub is_quiet: bool,
     pub _place: OwnedSemaphorePermit,
 }
 
-/// The framed responses with the events of some rows of the log.
+/// Builds the gRPC frames that deliver the events of some log rows to one watcher.
 #[derive(Default)]
 pub(crate) struct Responses {
     pub frames: Vec<Bytes>,
     pub events: u64,
     pub bytes: usize,
-    /// The response that is being filled, which begins with the room for its prefix.
+    /// The response under construction. It starts with space for its gRPC length prefix.
     open: Vec<u8>,
-    /// Of its last event.
+    /// The revision of the last event that was added.
     revision: i64,
     revision_bytes: usize,
-    /// The contents that the keys which were put in earlier parts had before. A later part may delete them again.
+    /// The previous contents of the keys that were put in earlier staged parts, by revision and key. A later part of
+    /// the same revision may delete such a key, and that event needs them as its `prev_kv`.
     before_parts: BTreeMap<(i64, Bytes), Option<KeyValue>>,
 }
 
-/// A row of the log whose events a watcher cannot get.
+/// The error for a log row whose events could not be delivered to a watcher.
 pub(crate) struct Gap {
-    /// The revision after that row.
+    /// The first revision after the undeliverable row.
     pub resume_at: i64,
     pub why: Error,
 }
 
 impl Watcher {
-    /// The most bytes that the staged parts of `batches` may add to its responses.
+    /// Returns an upper bound for the bytes that the staged parts of `batches` add to this watcher's responses.
     pub fn staged_bytes(&self, mirror: &Mirror, batches: &[Arc<Batch>]) -> usize {
         let unseen = batches.iter().filter(|batch| batch.row.last >= self.next);
         let limits = mirror.limits();
@@ -64,7 +66,7 @@ impl Watcher {
             .sum()
     }
 
-    /// The responses for the events of `batches` that it has not got.
+    /// Builds the responses for the events in `batches` that this watcher has not received yet.
     pub async fn responses(
         &self,
         mirror: &Mirror,
@@ -126,11 +128,12 @@ impl Watcher {
         Ok(())
     }
 
-    /// Ends the open response, if it has an event. The order of fields is free, so the others follow the events.
+    /// Finishes the response under construction, if it has any events. Protobuf allows any field order, so the
+    /// remaining fields are appended after the events.
     fn end(&self, responses: &mut Responses, header: &ResponseHeader, fragment: bool) {
         let mut open = std::mem::take(&mut responses.open);
         if !open.is_empty() {
-            // Some clients resume after the revision of the header, so it must not be ahead of the events.
+            // Some clients resume after the revision in the header, so it must not be ahead of the events.
             let header = Some(ResponseHeader { revision: responses.revision, ..header.clone() });
             WatchResponse { header, watch_id: self.id, fragment, ..WatchResponse::default() }.encode_raw(&mut open);
             responses.bytes += open.len();

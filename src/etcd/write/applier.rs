@@ -1,10 +1,11 @@
-//! Passes the log into the current rows and attachments.
+//! Applies the log of a keyspace to its current rows and lease attachments, in the background.
 //!
 //! Invariants:
-//! - each write passes a [`Fence`]. A mark alone would not keep a predecessor's late write from overwriting a newer row
-//!   (test `a_late_write_of_an_applier_changes_no_row`);
-//! - the mark rises only after all its rows are written, and a successor begins at the mark of the head. It may write
-//!   older contents into a row then, which readers correct by the log (asserted in `progress.rs`).
+//! - each write goes through a [`Fence`]. The applied revision alone would not keep a predecessor's delayed write from
+//!   overwriting a newer row (test `a_late_write_of_an_applier_changes_no_row`);
+//! - the applied revision advances only after all rows up to it are written, and a successor resumes at the applied
+//!   revision of the head. The successor may then write older contents to a row, which readers correct from the log
+//!   (asserted in `progress.rs`).
 
 use std::{convert::Infallible, mem, time::Duration};
 
@@ -30,9 +31,10 @@ use crate::{
     mvcc::Mirror,
 };
 
-/// Commits are gathered for so long, so that a transaction has many rows and a busy key is written once.
+/// How long the applier lets commits accumulate, so that each transaction has many rows and a hot key is written only
+/// once.
 const GATHER: Duration = Duration::from_millis(100);
-/// The pause after a failure.
+/// The delay before a failed pass over the log is retried.
 const PAUSE: Duration = Duration::from_millis(200);
 
 pub(crate) struct Applier<'a> {
@@ -40,9 +42,9 @@ pub(crate) struct Applier<'a> {
     mirror: &'a Mirror,
     progress: &'a Progress,
     fence: Fence<'a>,
-    /// The space that the present pass over the log may take.
+    /// The disk space that the current pass over the log may use.
     space: Space,
-    /// Whether a full disk has refused the last pass.
+    /// Whether the last pass failed because the disk is full.
     lacks_space: bool,
 }
 
@@ -53,7 +55,7 @@ impl<'a> Applier<'a> {
         Applier { writer, mirror, progress, fence, space: Space::Free, lacks_space: false }
     }
 
-    /// Works until its sequencer ends.
+    /// Applies the log until the sequencer exits and drops this future.
     pub async fn run(mut self) -> Infallible {
         let host = self.mirror.host();
         loop {
@@ -75,13 +77,14 @@ impl<'a> Applier<'a> {
         }
     }
 
-    /// Applies a part of the log. Whether there is more.
+    /// Applies the next stretch of the log. Returns whether more remains to be applied right away.
     async fn work(&mut self) -> Result<bool, Error> {
         let head = self.progress.head();
         let mut has_more = false;
         if self.progress.applied() < head.revision {
-            // The backlog could take more than half of the reserve, below which even a compaction is refused. So it waits
-            // until all other history is gone that may go, and then takes the reserve only if more of it may go.
+            // The backlog could use more than half of the disk reserve, after which even a compaction is rejected. So
+            // use the reserve only once all trimmable history is gone, and only if applying the backlog makes more
+            // history trimmable.
             let applied = self.progress.applied();
             let frees_space = head.compacted > applied && self.progress.trimmed() >= applied;
             self.space = if frees_space { Space::Reserve } else { Space::Free };
@@ -101,7 +104,8 @@ impl<'a> Applier<'a> {
         Ok(has_more)
     }
 
-    /// One pass, whose last revision it gives. It takes half of the lag at most, so that writes go on meanwhile.
+    /// Runs one pass over the log and returns the last applied revision. A pass covers at most half of the allowed lag,
+    /// so that writes can continue meanwhile.
     async fn apply(&mut self, head: &Head) -> Result<i64, Error> {
         let mut writes = Pass::default();
         let mut done = self.progress.applied();
@@ -128,7 +132,8 @@ impl<'a> Applier<'a> {
             let key = &event.subject().key;
             let old_lease = event.prev_kv.as_ref().map_or(0, |kv| kv.lease);
             let lease = event.after().map_or(0, |kv| kv.lease);
-            // A predecessor may have written any attachment of these events, so none is left out as short-lived.
+            // A predecessor may have written the attachment of any of these events, so even a short-lived attachment
+            // must be removed explicitly.
             if old_lease != lease && old_lease != 0 {
                 writes.insert(rows.attachment(old_lease, key), Edit::Remove, 0);
             }

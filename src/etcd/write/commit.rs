@@ -1,10 +1,10 @@
-//! The head of a keyspace, as its sequencer has written it last. Each commit replaces it on the condition that it is
-//! unchanged.
+//! Commits changes to a keyspace. Each commit replaces the head, on the condition that it still has the value that this
+//! sequencer wrote last.
 //!
 //! Invariants:
-//! - any number of sequencers may run, and only the one whose name the head has can commit
-//!   (test `a_late_commit_of_a_replaced_sequencer_changes_nothing`);
-//! - each commit raises the count of commits, and lowers neither the revision nor the mark (asserted).
+//! - any number of sequencers may run, but only the one whose id is in the head can commit
+//! (test `a_late_commit_of_a_replaced_sequencer_changes_nothing`);
+//! - each commit increases the commit count, and never decreases the revision or the applied revision (asserted).
 
 use std::{sync::Arc, time::Duration};
 
@@ -27,31 +27,36 @@ use crate::{
     mvcc::{Batch, Mirror},
 };
 
-/// A commit whose outcome is unknown is sent so often. Its condition makes that exact.
+/// The maximum number of attempts for a commit whose outcome is unknown. The condition on the head ensures that it is
+/// applied at most once.
 const COMMIT_TRIES: usize = 3;
-/// An idle sequencer stores the time of its checkpoints at this interval. A failover adds so much to their leases at most.
+/// The interval at which an idle sequencer persists the lease clock. A failover extends a checkpointed lease by at most
+/// this much.
 const CLOCK_MILLIS: u64 = 1500;
 
+/// Holds the head that a sequencer wrote last, and replaces it by compare-and-swap.
 pub(super) struct Committer<'a> {
     writer: &'a Writer,
     mirror: &'a Mirror,
     head: Head,
-    /// The value of the head's row, if there is one.
+    /// The encoded value of the head row, or `None` if the row does not exist yet.
     head_row: Option<Bytes>,
-    /// The time up to which [`Head::checkpoint_age`] counts.
+    /// The time up to which [`Head::checkpoint_age`] has been accumulated.
     committed_at: Instant,
     retention: Duration,
     progress: Arc<Progress>,
 }
 
 impl<'a> Committer<'a> {
-    /// Writes a new name into the head, unless that has lost the name of the `predecessor`.
+    /// Takes over the keyspace by writing a new sequencer id into the head. Fails if the head no longer has the id
+    /// `predecessor`.
     pub async fn take_over(writer: &'a Writer, predecessor: u64) -> Result<Committer<'a>, Error> {
         let mirror = &*writer.mirror;
         let host = mirror.host();
         let head_row = mirror.storage().get(mirror.rows.head()).await?;
         let head = Head::read(head_row.as_ref())?.if_open()?;
-        // A third sequencer has come between, and may have confirmed keep-alives that the predecessor's timers lack.
+        // A third sequencer has taken over in the meantime. It may have acknowledged keep-alives that the predecessor's
+        // timers do not reflect.
         if head.sequencer != predecessor {
             return Err(Cause::Deposed.into());
         }
@@ -76,18 +81,19 @@ impl<'a> Committer<'a> {
         &self.progress
     }
 
-    /// Succeeds if the head is unchanged.
+    /// Reads the head, and fails with [`Cause::Deposed`] if another writer has changed it.
     pub async fn confirm(&self) -> Result<(), Error> {
         if self.mirror.sync().await? == self.head { Ok(()) } else { Err(Cause::Deposed.into()) }
     }
 
-    /// Publishes the mark and compacts while nothing is written, and notices a successor. The sequencer has been
-    /// `in_office` for so long.
+    /// Does the periodic work of an idle sequencer: publishes the applied revision, runs automatic compaction, and
+    /// detects a takeover. `in_office` is the time since this sequencer took over.
     pub async fn tick(&mut self, in_office: Duration) -> Result<(), Error> {
         self.retention = self.mirror.shared.retention();
         let next = self.next_head();
         let essence = |head: &Head| (head.applied, head.compacted, head.checkpoint);
-        // A new sequencer stores the time sooner, or it would stand still under failovers that come often.
+        // A new sequencer persists the lease clock sooner. Otherwise, frequent failovers would keep the clock from
+        // advancing.
         let interval = CLOCK_MILLIS.min(in_office.as_millis() as u64 / 3);
         let is_clock_due =
             next.lease_time >= self.head.lease_time + interval && self.writer.life().leases.has_checkpoints();
@@ -98,7 +104,8 @@ impl<'a> Committer<'a> {
         }
     }
 
-    /// Gives up a draft. With parts its count of commits must be used up, or the next attempt would share their keys.
+    /// Discards a draft. If it has staged parts, an empty commit advances the commit count, so that the next attempt
+    /// does not reuse their keys.
     pub async fn abandon(&mut self, has_parts: bool) -> Result<(), Error> {
         if !has_parts {
             return self.confirm().await;
@@ -108,7 +115,7 @@ impl<'a> Committer<'a> {
         Ok(())
     }
 
-    /// The head of a commit that changes no key.
+    /// Returns the head for a next commit that changes no key.
     pub fn next_head(&self) -> Head {
         let passed = self.mirror.host().now().since(self.committed_at).as_millis() as u64;
         let commits = self.head.commits + 1;
@@ -117,7 +124,7 @@ impl<'a> Committer<'a> {
         let now = self.mirror.host().now();
         next.lease_time = self.writer.life().lease_time(self.head.sequencer, now).unwrap_or(next.lease_time);
         let is_due = |retention: Duration| !retention.is_zero() && Duration::from_millis(checkpoint_age) >= retention;
-        // The copy may be old, since a busy sequencer has no ticks.
+        // Check the current retention too. The cached one is refreshed by ticks, which a busy sequencer skips.
         if is_due(self.retention) && is_due(self.mirror.shared.retention()) {
             probe!(Etcd, next.checkpoint > next.compacted, "an etcd keyspace is compacted by its retention");
             next.compacted = next.compacted.max(next.checkpoint);
@@ -126,7 +133,7 @@ impl<'a> Committer<'a> {
         next
     }
 
-    /// Replaces the head with `next`, together with the log row that leads there and with `writes`.
+    /// Atomically replaces the head with `next`, appends the log row `row`, and applies `writes`.
     pub async fn commit(
         &mut self,
         next: Head,
@@ -147,7 +154,8 @@ impl<'a> Committer<'a> {
         planted!(EtcdCommitOnAnyHead, let unchanged = Test::When(When::Always));
         let mut conditions = vec![(rows.head(), unchanged)];
         if row.is_some() && self.head.is_unused() && !self.mirror.name.is_empty() {
-            // The first revision and `ctl etcd give` exclude each other, or the user would have two keyspaces.
+            // The first write to a keyspace and `ctl etcd give` must exclude each other, or the user would have two
+            // keyspaces.
             match self.mirror.shared.read_default_owner().await? {
                 None => conditions.push((default_owner(), Test::When(When::Absent))),
                 Some(owner) if *owner == self.mirror.name => return Err(Mirror::replaced()),
@@ -163,17 +171,19 @@ impl<'a> Committer<'a> {
         self.swap_head(program, &next_row, space).await?;
         let now = self.mirror.host().now();
         self.writer.life().note_commit(now.since(began), now);
-        // The tail decodes the row again, so that it keeps no buffer of a request.
+        // Decode the encoded row for the tail, so that the cache does not keep any request's buffer alive.
         let batch = row.map(|row| Batch::decode(row).expect("it was just encoded"));
         self.mirror.learn(Some(&self.head), &next, Vec::from_iter(batch.clone()));
         self.progress.committed(&next, batch.as_deref());
-        // Whole milliseconds only, or frequent commits would lose time.
+        // Advance by whole milliseconds only. Otherwise, frequent commits would lose the fractions.
         self.committed_at = self.committed_at + Duration::from_millis(passed.as_millis() as u64);
         self.head = next;
         self.head_row = Some(next_row);
         Ok(())
     }
 
+    /// Runs the commit's transaction, and retries while its outcome is unknown. If a retry finds `next_row` already in
+    /// place, an earlier attempt has succeeded.
     async fn swap_head(&self, program: Program, next_row: &Bytes, space: Space) -> Result<(), Error> {
         let mut attempts = Attempts::default();
         for _ in 0..COMMIT_TRIES {

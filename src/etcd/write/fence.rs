@@ -1,14 +1,14 @@
-//! Pass current rows and attachments so that no late transaction can overwrite a newer row.
+//! Writes current rows and lease attachments in such a way that a delayed transaction cannot overwrite a newer row.
 //!
-//! Each transaction demands the applier's *token* in a fence row. The first shard of a transaction commits it, and the
-//! keys in other shards are locked for three round trips. So each shard gets transactions of its own, which lock only a
-//! fence row, and each *lane* has such a row, so that many shards are written at once.
+//! Each transaction is conditional on the applier's *token* in a fence row. A transaction commits in its first shard,
+//! while its keys in other shards stay locked for three round trips. Each shard therefore gets its own transactions,
+//! which lock only a fence row. There is one fence row per *lane*, so that many shards can be written concurrently.
 //!
 //! Invariants:
-//! - an applier writes a new token into all fence rows before its first transaction, and after each one whose outcome is
-//!   unknown (test `a_late_write_of_an_applier_changes_no_row`);
-//! - that write demands its name in the applier row, so a predecessor gets no token again
-//!   (test `a_replaced_applier_gets_no_new_token`).
+//! - an applier writes a new token to all fence rows before its first transaction, and after each transaction whose
+//!   outcome is unknown (test `a_late_write_of_an_applier_changes_no_row`);
+//! - writing a token is conditional on the applier's id in the applier row, so a replaced applier cannot get a new
+//!   token (test `a_replaced_applier_gets_no_new_token`).
 
 use std::{collections::BTreeMap, mem, sync::Mutex};
 
@@ -26,15 +26,16 @@ use crate::{
     mvcc::Mirror,
 };
 
-/// Rows of one transaction, which may have 1,024 keys.
+/// The maximum number of rows that the applier or the trimmer writes in one transaction. A transaction is limited to
+/// 1,024 keys.
 pub(super) const KEYS: Threshold<usize> = threshold!("etcd-apply-keys", 1000);
-/// The memory of a row in [`Pass`] beside its key and its value.
+/// The memory of a row in a [`Pass`], in addition to its key and value.
 const ROW_OVERHEAD: usize = 128;
 
-/// The rows of one pass over the log, each with its last change.
+/// The row changes collected in one pass over the log. Only the last change of each row is kept.
 #[derive(Default)]
 pub(super) struct Pass {
-    /// With the bytes of the value that the row had, which a shard reads to lock it.
+    /// The edit for each row key, and the size of the row's old value, which a shard reads in order to lock the row.
     rows: BTreeMap<Bytes, (Edit, usize)>,
     bytes: usize,
 }
@@ -55,11 +56,13 @@ impl Pass {
     }
 }
 
+/// Writes the applier's rows under a fencing token, which invalidates earlier transactions that may still be in flight.
 pub(super) struct Fence<'a> {
     mirror: &'a Mirror,
-    /// Of the sequencer.
+    /// The id of the sequencer that this applier belongs to.
     name: u64,
-    /// `None` if a transaction with the last one may still happen.
+    /// The current fencing token. `None` if a new one is needed, because a transaction with the old one may still be in
+    /// flight.
     token: Option<u64>,
 }
 
@@ -68,7 +71,8 @@ impl<'a> Fence<'a> {
         Fence { mirror, name, token: None }
     }
 
-    /// After an error, some of the rows may be written.
+    /// Writes all rows of `writes`, to several shards concurrently. After an error, some of the rows may have been
+    /// written.
     pub async fn write(&mut self, writes: Pass, space: Space) -> Result<(), Error> {
         if writes.rows.is_empty() {
             return Ok(());
@@ -88,7 +92,7 @@ impl<'a> Fence<'a> {
             }
             Ok(())
         };
-        // All lanes end first, so that each transaction which may still happen is known.
+        // Wait for all lanes even after an error, so that every transaction with an unknown outcome is seen.
         let failures =
             Vec::from_iter(join_all(fences.map(lane)).await.into_iter().filter_map(Result::<(), Error>::err));
         if failures.iter().any(|why| why.may_have_happened() || why.is(Cause::Deposed)) {
@@ -97,6 +101,7 @@ impl<'a> Fence<'a> {
         failures.into_iter().next().map_or(Ok(()), Err)
     }
 
+    /// Returns the current token, first writing a new one to all fence rows if necessary.
     async fn token(&mut self) -> Result<u64, Error> {
         if let Some(token) = self.token {
             return Ok(token);
@@ -104,12 +109,13 @@ impl<'a> Fence<'a> {
         let token = self.mirror.host().random();
         let rows = &self.mirror.rows;
         let writes = rows.lanes().chain([rows.step()]).map(|fence| (fence, Edit::Put(number_value(token))));
-        // If this write comes late, its token was never used. The present one then fails, and is replaced.
+        // A delayed copy of this write is safe, because its token was never used. It only makes the then current token
+        // fail and be replaced.
         let ran = self.mirror.storage().transact(self.mirror.fenced(self.name, writes), Space::Reserve).await?;
         if ran.is_then { Ok(*self.token.insert(token)) } else { Err(Cause::Deposed.into()) }
     }
 
-    /// The transactions of each shard.
+    /// Groups `writes` by shard, and splits each group into transactions.
     fn by_shard(&self, writes: Pass) -> Vec<Vec<Vec<(Bytes, Edit)>>> {
         let (rows, old_bytes): (Vec<_>, Vec<_>) =
             writes.rows.into_iter().map(|(key, (edit, old))| ((key, edit), old)).unzip();
@@ -134,7 +140,7 @@ impl<'a> Fence<'a> {
 
     async fn transact(&self, rows: Vec<(Bytes, Edit)>, fence: &Bytes, token: u64, space: Space) -> Result<(), Error> {
         let mut program = self.mirror.fenced(self.name, rows);
-        // The token replaces the condition on the applier row, for whose lock all lanes would wait.
+        // Check the token instead of the applier row, because all lanes would contend for the lock on that row.
         program.conditions = vec![(fence.clone(), Test::Value(number_value(token)))];
         probe!(Etcd, "an etcd applier sends a transaction");
         let ran = self.mirror.storage().transact(program, space).await?;

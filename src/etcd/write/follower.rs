@@ -1,4 +1,5 @@
-//! Follows a keyspace on a node whose clients have used it, or that keeps its leases running.
+//! The background task that follows a keyspace. It runs on nodes whose clients have used the keyspace, and on nodes
+//! that keep its leases running.
 
 use std::{sync::Arc, time::Duration};
 
@@ -9,11 +10,11 @@ use super::{
 };
 use crate::format::call::Command;
 
-/// The pause after a failure.
+/// The delay after a failed request, and between polls while the sequencer is moving.
 const PAUSE: Duration = Duration::from_millis(160);
 
-/// Keeps a sequencer running on the leader of the head's shard, so that leases expire although no client writes. It keeps
-/// the known mark recent, and for watch streams the tail too.
+/// Keeps a sequencer running on the leader of the head's shard, so that leases expire even if no client writes. Also
+/// keeps this node's cached applied revision fresh and, while there are watch streams, the log tail as well.
 pub(crate) async fn follow(writer: Arc<Writer>) {
     let mirror = &writer.mirror;
     let host = mirror.host();
@@ -21,7 +22,7 @@ pub(crate) async fn follow(writer: Arc<Writer>) {
     loop {
         mirror.forget_history();
         if mirror.may_be_replaced() {
-            // Its streams end by this. The next round tries again.
+            // Streams on a replaced keyspace end once the owner is cached. After an error, the next iteration retries.
             let _ = mirror.shared.read_default_owner().await;
         }
         let before = mirror.known();
@@ -29,7 +30,8 @@ pub(crate) async fn follow(writer: Arc<Writer>) {
         let revision = before.as_ref().map_or(0, |head| head.revision);
         let target = search.target(&writer);
         let usual_target = Search::default().target(&writer);
-        // Calls that wait at a frozen sequencer end when this node learns of its successor.
+        // Poll faster while the sequencer moves: calls to a frozen sequencer end only when this node learns of its
+        // successor.
         let is_moving = before.as_ref().is_some_and(|head| head.node != 0 && Some(head.node) != usual_target);
         let pause = if is_moving { Some(PAUSE) } else { (!is_watched && !search.has_failed()).then_some(FOLLOW) };
         let ask = async {
@@ -50,7 +52,7 @@ pub(crate) async fn follow(writer: Arc<Writer>) {
         };
         let has_failed = reply.is_err();
         let is_current = match (reply.ok().and_then(|reply| reply.head), before, mirror.known()) {
-            // The sequencer of this node has filled the tail.
+            // The sequencer runs on this node, and has already updated the cached tail.
             (Some(head), _, Some(known)) if known == *head && head.revision > revision => true,
             (Some(head), Some(before), _) if !is_watched && head.generation == before.generation => {
                 if head.commits > before.commits {
@@ -60,7 +62,7 @@ pub(crate) async fn follow(writer: Arc<Writer>) {
             }
             _ => false,
         };
-        // Only an answer ends the refusals of a node that was out of touch.
+        // A node that could not read the head keeps rejecting requests until a sync succeeds, so force one.
         let must_sync = !is_current || mirror.unanswered_for() > FOLLOW;
         if must_sync && mirror.sync().await.is_err() || has_failed {
             host.sleep(PAUSE).await;
@@ -68,7 +70,7 @@ pub(crate) async fn follow(writer: Arc<Writer>) {
     }
 }
 
-/// Resolves when commands go to another node than `target`.
+/// Resolves when commands would be routed to a node other than `target`.
 async fn until_moved(writer: &Writer, target: Option<u64>) {
     loop {
         writer.host().sleep(LOOK_EVERY).await;

@@ -1,8 +1,7 @@
-//! Sends the writes that a node's clients make at one moment to the sequencer in one call. A call between nodes, with its
-//! task and its timers, costs more than the evaluation of a put.
+//! Batches the concurrent writes of a node's clients, and forwards them to the sequencer in one call. A call between
+//! nodes, with its task and timers, costs more than evaluating a put.
 //!
-//! Invariant: each write has an outcome of its own. Only a failure of the call itself is shared by all
-//! (workload `etcd`).
+//! Invariant: each write gets its own result. Only a failure of the call itself affects all of them (workload `etcd`).
 
 use std::{mem, pin::pin, sync::Arc, time::Duration};
 
@@ -26,23 +25,24 @@ use crate::{
     mvcc::Mirror,
 };
 
-/// A longer write gains nothing from company, and goes alone.
+/// The maximum size of a write that is batched. A larger write gains nothing from batching, and is sent alone.
 const WRITE_BYTES_MAX: usize = 16 << 10;
 
-/// A call that waits looks at this interval whether the sequencer has moved.
+/// The interval at which a pending call checks whether the sequencer has moved to another node.
 pub(super) const LOOK_EVERY: Duration = Duration::from_millis(200);
 
-/// A write as it travels.
+/// The wire format of one write in a forwarded batch.
 #[derive(Clone, PartialEq, Message)]
 struct Write {
     #[prost(message, required, tag = 1)]
     txn: TxnRequest,
-    /// Whether it is a [`Command::Put`].
+    /// Whether the write is a [`Command::Put`] rather than a [`Command::Txn`].
     #[prost(bool, tag = 2)]
     is_put: bool,
 }
 
-/// Whether a long answer to this branch proves that it has written nothing. Such an answer may be dropped.
+/// Returns whether `branch` either only reads, or only writes without returning previous values. A large response then
+/// implies that nothing was written, so it can safely be dropped.
 fn is_short_or_harmless(branch: &[RequestOp]) -> bool {
     let ops = || branch.iter().filter_map(RequestOp::op);
     ops().all(|op| matches!(op, Op::Range(_)))
@@ -53,7 +53,7 @@ fn is_short_or_harmless(branch: &[RequestOp]) -> bool {
         })
 }
 
-/// The encoded write, if `command` may share a call.
+/// Encodes `command` for a forwarded batch, or returns `None` if it must be sent alone.
 fn shareable(command: &Command) -> Option<Bytes> {
     let (Command::Put(txn) | Command::Txn(txn)) = command else { return None };
     let may_share = is_short_or_harmless(&txn.success)
@@ -62,7 +62,7 @@ fn shareable(command: &Command) -> Option<Bytes> {
     may_share.then(|| Write { txn: txn.clone(), is_put: matches!(command, Command::Put(_)) }.encode_to_vec().into())
 }
 
-/// Sends `command` to another node, once.
+/// Sends `command` to another node, batched with other writes if possible. Does not retry.
 pub(crate) async fn send(
     writer: &Arc<Writer>,
     node: u64,
@@ -70,7 +70,7 @@ pub(crate) async fn send(
     timeout: Duration,
 ) -> Result<Reply, Error> {
     let mirror = &writer.mirror;
-    // A late try has little time left, and would cut the wait of the others short.
+    // Do not batch a late retry: it has little time left, and the batch uses the shortest timeout of its writes.
     let Some(write) = shareable(command).filter(|_| timeout > mirror.limits().deadline * 9 / 10) else {
         return Box::pin(call(mirror, node, command.clone(), timeout)).await;
     };
@@ -81,7 +81,8 @@ pub(crate) async fn send(
     replied.await.unwrap_or(Err(Error::UNKNOWN))
 }
 
-/// A frozen node neither answers nor breaks its connections. So the call ends soon after another node has taken over.
+/// Sends `command` to `node`, and gives up soon after another node has taken over the sequencer. A frozen node neither
+/// responds nor closes its connections, so the call would otherwise hang until its timeout.
 async fn call(mirror: &Mirror, node: u64, command: Command, timeout: Duration) -> Result<Reply, Error> {
     let host = mirror.host();
     let sequencer = mirror.known().map(|head| head.sequencer);
@@ -89,7 +90,7 @@ async fn call(mirror: &Mirror, node: u64, command: Command, timeout: Duration) -
         loop {
             host.sleep(LOOK_EVERY).await;
             if mirror.known().is_some_and(|head| Some(head.sequencer) != sequencer && head.node != node) {
-                // A sequencer that has resigned in order has its answer on the way.
+                // Wait a little longer: after an orderly handover, the old sequencer's response is still on its way.
                 return host.sleep(host.patience(LOOK_EVERY)).await;
             }
         }
@@ -100,7 +101,7 @@ async fn call(mirror: &Mirror, node: u64, command: Command, timeout: Duration) -
     }
 }
 
-/// Sends the oldest parcel, and hands out its outcomes.
+/// Sends the oldest batch in the outbox, and passes each result to its caller.
 async fn post(writer: Arc<Writer>) {
     let mirror = &writer.mirror;
     mirror.host().let_others_run().await;
@@ -113,12 +114,12 @@ async fn post(writer: Arc<Writer>) {
             Ok(all) => all.outcomes.get_mut(place).map(mem::take).map_or(Err(Error::UNKNOWN), Reply::decode_outcome),
             Err(why) => Err(why.clone()),
         };
-        // The caller may have gone.
+        // Ignore the error: the caller may have stopped waiting.
         let _ = reply.send(outcome);
     }
 }
 
-/// Passes the writes of a call to the sequencer on this node, and gathers their outcomes.
+/// Submits a forwarded batch of writes to the sequencer on this node, and collects their results.
 pub(crate) async fn execute(writer: &Arc<Writer>, writes: Vec<Bytes>, timeout: Duration) -> Result<Reply, Error> {
     let writes = writes.into_iter().map(decode).collect::<Result<Vec<Write>, _>>()?;
     let mirror = &writer.mirror;
@@ -144,12 +145,12 @@ pub(crate) async fn execute(writer: &Arc<Writer>, writes: Vec<Bytes>, timeout: D
             outcomes.push(outcome);
         }
     };
-    // Writes without an outcome by then may still happen, which is what their callers hear.
+    // Writes that have no result by the timeout may still be applied. Their callers get an unknown outcome.
     mirror.host().within(timeout, gather).await;
     Ok(Reply { outcomes, ..Reply::default() })
 }
 
-/// Whether a shareable transaction has run a branch that only reads.
+/// Returns whether `reply` comes from a batched transaction that ran a read-only branch.
 fn is_of_reads(reply: &Reply) -> bool {
     reply.txn.as_ref().and_then(|txn| txn.responses.first()).is_some_and(|first| first.response_range.is_some())
 }

@@ -1,11 +1,11 @@
-//! Moves a sequencer to the node that leads the shard of its head.
+//! Moves a keyspace's sequencer to the node that leads the shard of the head.
 //!
-//! Each new sequencer first asks its predecessor to *resign*, which that does between two rounds: it stops confirming
-//! keep-alives, and answers with the time that each lease has left. A predecessor in a long round answers that it is
-//! busy, and stays for as long as it makes progress. One that is stalled, as on a hung disk, gives its round up. One that
-//! does not answer is replaced by a failover.
+//! A new sequencer first asks its predecessor to *resign*. The predecessor does so between two rounds: it stops
+//! acknowledging keep-alives, and responds with the remaining time of each lease. A predecessor in a long round
+//! responds that it is busy, and stays as long as it makes progress. A stalled predecessor, for example on a hung disk,
+//! abandons its round. If the predecessor does not respond, the successor performs a failover.
 //!
-//! None of this is needed for safety. After any failure the successor takes over from the rows alone.
+//! Safety does not depend on the handover. After any failure, the successor recovers from the stored rows alone.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -25,19 +25,21 @@ use crate::{
     mvcc::Mirror,
 };
 
-/// The time for a predecessor's node to answer. Each failover from a silent node takes that much longer.
+/// The timeout for a response from the predecessor's node. A failover from an unresponsive node is delayed by this
+/// much.
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
-/// That node waits so long for the end of its sequencer's round.
+/// How long a node that is asked to resign waits for its sequencer to finish the current round.
 pub(super) const ROUND_WAIT: Duration = Duration::from_millis(300);
-/// The least time without progress after which a sequencer between near nodes is stalled.
+/// The minimum time without progress after which a sequencer counts as stalled, assuming low network latency.
 const STALLED_AFTER: Duration = Duration::from_millis(800);
-/// A stopping node tries for so long to hand a sequencer over, and beyond that only while it is in a round.
+/// How long a stopping node tries to hand over a sequencer. It keeps trying beyond that only while a round is in
+/// progress.
 const LEAVE_WITHIN: Duration = Duration::from_secs(2);
-/// The pause between two of those tries.
+/// The delay between two handover attempts of a stopping node.
 const LEAVE_POLL: Duration = Duration::from_millis(20);
 
-/// Asks the sequencer of `head` to resign, and gives the remaining time of its leases. That is empty for a failover.
-/// `head` was read after `began`.
+/// Asks the sequencer of `head` to resign, and returns the remaining time of each lease. The map is empty in a
+/// failover. `head` must have been read after `began`.
 pub(super) async fn depose(writer: &Writer, head: &Head, began: Instant) -> Result<BTreeMap<i64, Duration>, Error> {
     let mirror = &writer.mirror;
     let host = mirror.host();
@@ -47,7 +49,8 @@ pub(super) async fn depose(writer: &Writer, head: &Head, began: Instant) -> Resu
     if head.node == 0 {
         return Ok(BTreeMap::new());
     }
-    // A node with a hung disk still takes itself for the leader, and would take the sequencer back again and again.
+    // Require proof of leadership. A node with a hung disk still believes that it is the leader, and would keep taking
+    // the sequencer back.
     if !host.has_led_since(&mirror.rows.head(), began) {
         return Err(Cause::NoLeader.into());
     }
@@ -68,14 +71,15 @@ pub(super) async fn depose(writer: &Writer, head: &Head, began: Instant) -> Resu
     }
 }
 
-/// Stops the keep-alives on this node, and gives the answer to [`Command::Resign`].
+/// Stops acknowledging keep-alives on this node, and returns the reply to [`Command::Resign`].
 pub(super) fn resign(writer: &Writer, name: u64) -> Reply {
     let remaining = writer.resign(name);
     let (leases, millis_left) = remaining.into_iter().map(|(id, left)| (id, left.as_millis() as u64 + 1)).unzip();
     Reply { leases, millis_left, ..Reply::default() }
 }
 
-/// The answer to [`Command::Resign`] that the sequencer has not given within [`ROUND_WAIT`].
+/// Replies to a [`Command::Resign`] that the sequencer has not handled within [`ROUND_WAIT`]. Fails with
+/// [`Cause::Busy`] if the sequencer is still making progress, and otherwise makes it resign.
 pub(super) fn resign_if_stalled(writer: &Writer, name: u64) -> Result<Reply, Error> {
     let host = writer.host();
     let patience = host.patience(STALLED_AFTER);
@@ -89,20 +93,20 @@ pub(super) fn resign_if_stalled(writer: &Writer, name: u64) -> Result<Reply, Err
     Ok(resign(writer, name))
 }
 
-/// The node that should have the sequencer, if that is another one.
+/// Returns the node that should run the sequencer, unless that is this node.
 fn successor(mirror: &Mirror) -> Option<u64> {
     let host = mirror.host();
     host.leader_of(&mirror.rows.head(), 0).filter(|leader| *leader != host.identity().1)
 }
 
-/// Starts a sequencer on `node`, if that leads the shard of the head.
+/// Asks `node` to start a sequencer, which it does if it leads the shard of the head.
 async fn invite(mirror: &Mirror, node: u64) {
-    // The caller looks again whether it has worked.
+    // Ignore the result: the caller reads the head to see whether the sequencer has moved.
     let _ = mirror.call(node, Command::Follow(0), mirror.host().patience(ANSWER_WITHIN)).await;
 }
 
-/// Hands the sequencer of a stopping node over. The node may not know yet who has got its leadership, and its answer to
-/// the successor must still leave. So it stays until the head names another node.
+/// Hands over the sequencer of a stopping node, and waits until the head specifies another node. Waiting is necessary
+/// because this node may not know the new leader yet, and because it must still send its reply to the successor.
 pub(crate) async fn leave(writer: &Writer) {
     let mirror = &writer.mirror;
     let (host, began) = (mirror.host(), mirror.host().now());

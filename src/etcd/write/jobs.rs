@@ -1,4 +1,4 @@
-//! The commands that wait for the sequencer of a keyspace on this node, and which of them run next.
+//! The commands that are queued for a keyspace's sequencer on this node, and the selection of the next batch.
 
 use std::collections::VecDeque;
 
@@ -11,43 +11,46 @@ use crate::format::{
     call::{Command, Reply},
 };
 
-/// Commands of one commit. Each of them, and each expiry, may write the row of a lease, and a transaction has 1,024 keys.
+/// The maximum number of commands in one commit. Each command and each lease expiry may write a lease row, and a
+/// transaction is limited to 1,024 keys.
 const COMMANDS_MAX: usize = 500;
 
+/// A command that is queued for the sequencer, with the channel for its result.
 pub(crate) struct Job {
     pub command: Command,
-    /// Its caller waits no longer.
+    /// The time at which the caller stops waiting.
     pub deadline: Instant,
     pub reply: oneshot::Sender<Result<Reply, Error>>,
 }
 
 impl Job {
     pub fn answer(self, outcome: Result<Reply, Error>) {
-        // The caller may have gone.
+        // Ignore the error: the caller may have stopped waiting.
         let _ = self.reply.send(outcome);
     }
 }
 
-/// The jobs that a sequencer has taken. They outlast its task, which a resignation ends at any moment.
+/// The jobs that a sequencer has accepted. They live outside its future, which a resignation can cancel at any time, so
+/// that they can still be failed afterwards.
 #[derive(Default)]
 pub(super) struct Jobs {
-    /// Those for later rounds.
+    /// The jobs that are waiting for a later round.
     pub queue: VecDeque<Job>,
-    /// Those of the present round.
+    /// The jobs of the current round.
     pub batch: VecDeque<Job>,
-    /// Whether the commit of the present round has been sent.
+    /// Whether the commit of the current round has been sent, so that it may take effect.
     pub is_sent: bool,
 }
 
 impl Jobs {
-    /// Returns the jobs of the batch from the place `first` on to the front of the queue.
+    /// Moves the jobs of the batch, starting at index `first`, back to the front of the queue.
     pub fn put_back(&mut self, first: usize) {
         self.batch.drain(first..).rev().for_each(|job| self.queue.push_front(job));
     }
 
-    /// Answers all, since their sequencer has ended for this reason.
+    /// Fails all jobs, because the sequencer has exited with the error `why`.
     pub fn fail(self, why: Error) {
-        // A job that was in no commit may be tried again.
+        // A job that was not part of a commit certainly had no effect, so its caller may retry.
         let not_done = if why.may_have_happened() { Cause::Deposed.into() } else { why };
         let of_batch = if self.is_sent { Error::UNKNOWN } else { not_done.clone() };
         self.batch.into_iter().for_each(|job| job.answer(Err(of_batch.clone())));
@@ -55,7 +58,8 @@ impl Jobs {
     }
 }
 
-/// The request of a successor that still waits for the sequencer with this `name`. Other such requests are dropped.
+/// Removes and returns a request for the sequencer `name` to resign, if its sender is still waiting. Other such
+/// requests that it passes are rejected.
 pub(crate) fn take_successor(jobs: &mut VecDeque<Job>, name: u64) -> Option<Job> {
     while let Some(place) = jobs.iter().position(|job| matches!(job.command, Command::Resign(_))) {
         let job = jobs.remove(place).expect("it was found");
@@ -67,7 +71,8 @@ pub(crate) fn take_successor(jobs: &mut VecDeque<Job>, name: u64) -> Option<Job>
     None
 }
 
-/// The next jobs that may run. Writes stay in `jobs` while the applier is behind, and end when their time is over.
+/// Removes the next batch of runnable jobs from `jobs`. Writes stay queued while the applier lags, and jobs that are
+/// past their deadline are failed.
 pub(crate) fn take_batch(jobs: &mut VecDeque<Job>, room: Room, now: Instant) -> VecDeque<Job> {
     let (mut batch, mut held) = (VecDeque::new(), Vec::new());
     while batch.len() < COMMANDS_MAX
@@ -78,7 +83,7 @@ pub(crate) fn take_batch(jobs: &mut VecDeque<Job>, room: Room, now: Instant) -> 
         } else if room == Room::DiskFull && job.command.needs_space() {
             job.answer(Err(Cause::NoSpace.into()));
         } else if room == Room::DiskFull && job.command.only_deletes() {
-            // It goes alone, since its refusal must not take a compaction along.
+            // Run a deletion alone, so that its rejection cannot also fail a compaction in the same batch.
             if batch.is_empty() {
                 batch.push_back(job)
             } else {

@@ -1,12 +1,14 @@
-//! The timers of a keyspace's leases. Only the node of the sequencer has them. A failover gives each lease its full TTL,
-//! and so does an outage, in which no keep-alive could be confirmed.
+//! The timers of a keyspace's leases, which exist only on the sequencer's node. A failover resets each lease to its
+//! full TTL. So does an *outage*, a period in which no keep-alive could be acknowledged.
 //!
-//! With `etcd.lease-checkpoints` a long lease gains only the time that these took. Its row gets a *checkpoint*: its end by
-//! a clock that the head carries on, and that stands still in an outage. So a row is written once, however long it waits.
-//! A short lease gets a checkpoint only after a failover, so its keep-alives usually write nothing, and only the first
-//! failover since a keep-alive renews it.
+//! With `etcd.lease-checkpoints`, a long lease is extended only by the duration of the failover or outage. Its row gets
+//! a *checkpoint*: the expiry time on a clock that is stored in the head and pauses during outages. The row is
+//! therefore written only once, however long the lease goes without a keep-alive. A short lease gets a checkpoint only
+//! after a failover. Its keep-alives thus usually write nothing, and only the first failover after a keep-alive resets
+//! its TTL.
 //!
-//! Invariant: the timer of a lease with a checkpoint does not restart, since a successor would not know of that
+//! Invariant: the timer of a lease with a checkpoint never restarts, because a successor would not know about the
+//! restart
 //! (test `a_keep_alive_clears_the_checkpoint_before_it_is_confirmed_also_on_a_full_disk`).
 
 use std::{
@@ -24,82 +26,85 @@ use matrixkv_base::{
 
 use crate::format::rows::{Checkpoint, LeaseRow};
 
-/// Seconds of the shortest and of the longest lease, as with etcd's defaults.
+/// The minimum TTL of a lease in seconds, as with etcd's default settings.
 pub(crate) const TTL_MIN: i64 = 2;
+/// The maximum TTL of a lease in seconds, as in etcd.
 pub(crate) const TTL_MAX: i64 = 9_000_000_000;
 
-/// A longer time without a read of the head shows that the cluster or this node stood still. It is below the two thirds
-/// of the shortest TTL that clients leave between keep-alives.
+/// The time without a successful read of the head after which the cluster or this node counts as having had an outage.
+/// It is less than two thirds of the minimum TTL, the margin that clients leave when they send keep-alives.
 const OUTAGE: Duration = Duration::from_millis(1200);
 
-/// A lease with more seconds is long. It gets a checkpoint when it has not been renewed for so long, or for half its TTL.
+/// The TTL in seconds above which a lease counts as long. A long lease gets a checkpoint once it has not been renewed
+/// for this time or for half its TTL, whichever is shorter.
 const LONG_SECONDS: Threshold<i64> = threshold!("etcd-long-lease-seconds", 10);
 
 #[derive(Clone, Copy)]
 pub(crate) struct Lease {
-    /// Seconds.
+    /// The granted TTL, in seconds.
     pub ttl: i64,
     pub deadline: Instant,
-    /// Whether an outage has renewed it since its holder did.
+    /// Whether an outage has extended the lease since its last keep-alive.
     was_spared: bool,
     stored: Stored,
 }
 
-/// The state of a lease's row.
+/// Whether the row of a lease has a checkpoint, or when it will get one.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stored {
-    /// It gets no checkpoint.
+    /// The lease needs no checkpoint.
     Never,
-    /// It gets one at this time.
+    /// A checkpoint must be written at the given time.
     Due(Instant),
-    /// It may have this one.
+    /// The given checkpoint has been written, or may have been.
     Checkpoint(Checkpoint),
 }
 
-/// The clock of the checkpoints.
+/// The clock that lease checkpoints refer to. It pauses during outages.
 #[derive(Clone, Copy)]
 pub(super) struct LeaseClock {
-    /// See [`crate::format::rows::Head::lease_clock`].
+    /// The clock's id, see [`crate::format::rows::Head::lease_clock`].
     pub name: u64,
-    /// Its milliseconds at the moment `since`, which each outage moves on.
+    /// The clock's reading at `since`, in milliseconds. Each outage moves `since` forward by the lost time.
     pub time: u64,
     pub since: Instant,
 }
 
-/// The first step of a keep-alive.
+/// The result of trying to restart the timer of a lease, which is the first step of a keep-alive.
 #[derive(Clone, Copy)]
 pub(super) enum Restart {
-    /// The timer has restarted with this TTL, which is zero if the lease is gone.
+    /// The timer was restarted with the given TTL. The TTL is zero if the lease does not exist.
     Done(i64),
-    /// The present round may grant, end or store the lease.
+    /// The keep-alive must wait, because the current round may grant, revoke or checkpoint the lease.
     Unsettled,
-    /// This row must lose its checkpoint first.
+    /// The checkpoint in the given lease row must be cleared first.
     Blocked(LeaseRow),
 }
 
-/// The leases that are committed.
+/// The timers of all committed leases of a keyspace.
 #[derive(Default)]
 pub(crate) struct Leases {
     by_id: BTreeMap<i64, Lease>,
     by_deadline: BTreeSet<(Instant, i64)>,
-    /// Those that are [`Stored::Due`].
+    /// The leases in the state [`Stored::Due`], ordered by the time at which their checkpoint is due.
     by_due: BTreeSet<(Instant, i64)>,
-    /// The number of those with a checkpoint.
+    /// The number of leases that have a checkpoint.
     checkpoints: usize,
-    /// The leases that the present round may grant, end or store. Their keep-alives wait for its outcome.
+    /// The leases that the current round may grant, revoke or checkpoint. Their keep-alives wait for the round's
+    /// outcome.
     changing: BTreeSet<i64>,
-    /// When a keep-alive could last be confirmed.
+    /// The last time at which a keep-alive could have been acknowledged.
     confirmed: Instant,
-    /// `None` without checkpoints.
+    /// The clock for lease checkpoints, or `None` if checkpoints are disabled.
     clock: Option<LeaseClock>,
 }
 
-/// A TTL as a time.
+/// Converts a TTL in seconds to a duration, treating a negative TTL as zero.
 pub(crate) fn seconds(ttl: i64) -> Duration {
     Duration::from_secs(ttl.max(0) as u64)
 }
 
-/// The least time that a long lease has after a failover or an outage, in which its holder can connect again.
+/// Returns the minimum time that a long lease has left after a failover or an outage, so that its holder can reconnect.
 fn grace() -> Duration {
     seconds(LONG_SECONDS.get()) / 2
 }
@@ -109,8 +114,8 @@ impl LeaseClock {
         self.time + moment.since(self.since).as_millis() as u64
     }
 
-    /// The time that a lease with this `checkpoint` has after a failover or an outage. It has the [`grace`] only once, or
-    /// failovers that come often enough would renew it for ever.
+    /// Returns the remaining time of a lease with this `checkpoint` after a failover or an outage. The lease gets the
+    /// [`grace`] period only once, because otherwise frequent failovers would keep it alive forever.
     fn left(self, checkpoint: Checkpoint, now: Instant) -> Duration {
         let (deadline, time) = (Duration::from_millis(checkpoint.deadline), Duration::from_millis(self.at(now)));
         (time + grace()).clamp(deadline, deadline + grace()).saturating_sub(time)
@@ -126,24 +131,25 @@ impl Leases {
         self.by_id.get(&id).copied()
     }
 
-    /// In the order in which they expire, as etcd lists them.
+    /// Returns the lease ids in order of expiry, which is how etcd lists them.
     pub fn ids(&self) -> impl ExactSizeIterator<Item = i64> {
         self.by_deadline.iter().map(|(_, id)| *id)
     }
 
-    /// Sets the timer of a lease that has just been granted.
+    /// Starts the timer of a newly granted lease.
     pub fn grant(&mut self, id: i64, ttl: i64, now: Instant) {
         let stored = self.due_at(ttl, now);
         self.insert(id, Lease { ttl, deadline: now + seconds(ttl), was_spared: false, stored });
     }
 
-    /// Sets the timer of a lease whose row a new sequencer has read. The checkpoint of `row` must be valid. `left` is the
-    /// time that a predecessor has handed over, and `None` after a failover.
+    /// Starts the timer of a lease that a new sequencer has loaded. Any checkpoint in `row` must be valid. `left` is
+    /// the remaining time that the predecessor handed over, or `None` after a failover.
     pub fn start(&mut self, row: LeaseRow, left: Option<Duration>, now: Instant) {
         let by_checkpoint =
             row.checkpoint.zip(self.clock).map(|(checkpoint, clock)| clock.left(checkpoint, now).min(seconds(row.ttl)));
         let deadline = now + left.or(by_checkpoint).unwrap_or(seconds(row.ttl));
-        // It is due at once, or failovers that come often enough would renew it for ever.
+        // After a failover, write a checkpoint immediately. Otherwise frequent failovers would keep the lease alive
+        // forever.
         let stored = match row.checkpoint {
             Some(checkpoint) => Stored::Checkpoint(checkpoint),
             None if left.is_none() && self.clock.is_some() => Stored::Due(now),
@@ -194,9 +200,9 @@ impl Leases {
         if self.changing.contains(&id) { Restart::Unsettled } else { restart }
     }
 
-    /// A keep-alive could be confirmed at `now`. After an outage each short lease gets its full TTL. Until its next
-    /// keep-alive, further outages only add the time that they took. Otherwise no lease would expire in a cluster that is
-    /// always slow.
+    /// Records that a keep-alive could have been acknowledged at `now`, and extends the leases if this ends an outage.
+    /// A short lease gets its full TTL back. Until its next keep-alive, further outages add only their own duration,
+    /// because otherwise no lease would ever expire in a permanently slow cluster.
     pub fn confirm(&mut self, now: Instant) {
         let lost = now.since(self.confirmed).saturating_sub(OUTAGE);
         self.confirmed = now;
@@ -216,7 +222,7 @@ impl Leases {
             };
             lease.deadline = lease.deadline + lost;
             if let Some(least) = least {
-                // It may have been renewed in the outage.
+                // Cap the remaining time at the TTL, because the lease may have been renewed during the outage.
                 lease.deadline = lease.deadline.clamp(now + least.min(seconds(lease.ttl)), now + seconds(lease.ttl));
             }
             lease.was_spared = true;
@@ -224,17 +230,17 @@ impl Leases {
         self.by_deadline = self.by_id.iter().map(|(id, lease)| (lease.deadline, *id)).collect();
     }
 
-    /// The next [`crate::format::rows::Head::lease_time`]. It leaves out an outage that has not ended yet.
+    /// Returns the next value of [`crate::format::rows::Head::lease_time`], excluding the time of an ongoing outage.
     pub fn time(&self, now: Instant) -> Option<u64> {
         self.clock.map(|clock| clock.at(now.min(self.confirmed + OUTAGE)))
     }
 
-    /// Whether a successor would need that time.
+    /// Returns whether any lease has a checkpoint, in which case a successor needs an up-to-date lease clock.
     pub fn has_checkpoints(&self) -> bool {
         self.checkpoints > 0
     }
 
-    /// The lease that expires next, if its keep-alive has to clear a checkpoint.
+    /// Returns the next lease to expire, if it has a checkpoint that a keep-alive would have to clear.
     pub fn next_with_checkpoint(&self) -> Option<i64> {
         self.ids().next().filter(|id| matches!(self.by_id[id].stored, Stored::Checkpoint(_)))
     }
@@ -243,8 +249,8 @@ impl Leases {
         self.by_due.first().is_some_and(|(due, _)| *due <= now)
     }
 
-    /// The rows of the leases whose checkpoints are due, which are [changing](Self::changing) from now on. `rollbacks`
-    /// gives [`Checkpoint::rollbacks`] for a lease.
+    /// Creates up to `count_max` checkpoints that are due, marks their leases as [changing](Self::changing), and
+    /// returns the rows to write. `rollbacks` returns [`Checkpoint::rollbacks`] for a lease id.
     pub fn take_checkpoints(
         &mut self,
         now: Instant,
@@ -256,7 +262,7 @@ impl Leases {
         let mut rows = Vec::new();
         for id in Vec::from_iter(due.map(|(_, id)| *id)) {
             let lease = self.by_id[&id];
-            // The clock rounds down, and a lease must not end early.
+            // Add a millisecond, because the clock rounds down and a lease must not expire early.
             let checkpoint =
                 Checkpoint { clock: clock.name, deadline: clock.at(lease.deadline) + 1, rollbacks: rollbacks(id) };
             self.insert(id, Lease { stored: Stored::Checkpoint(checkpoint), ..lease });
@@ -266,7 +272,8 @@ impl Leases {
         rows
     }
 
-    /// It is certain that the lease does not have this `row`, and never will. Its next checkpoint is due at `time`.
+    /// Forgets the checkpoint in `row`, and schedules the next one for `time`. The caller must be certain that `row` is
+    /// not stored and never will be.
     pub fn forget_checkpoint(&mut self, row: LeaseRow, time: Instant) {
         if let Some(lease) =
             self.get(row.id).filter(|lease| Some(lease.stored) == row.checkpoint.map(Stored::Checkpoint))
@@ -275,12 +282,13 @@ impl Leases {
         }
     }
 
-    /// The first deadline. There is none during an outage, since [`Self::confirm`] will move them all.
+    /// Returns the earliest lease deadline. Returns `None` during an outage, because [`Self::confirm`] will then extend
+    /// all deadlines.
     pub fn next_expiry(&self, now: Instant) -> Option<Instant> {
         self.by_deadline.first().map(|(deadline, _)| *deadline).filter(|_| now.since(self.confirmed) <= OUTAGE)
     }
 
-    /// The oldest leases that have expired, which are [changing](Self::changing) from now on.
+    /// Returns up to `count_max` expired leases, oldest first, and marks them as [changing](Self::changing).
     pub fn take_expired(&mut self, now: Instant, count_max: usize) -> Vec<i64> {
         if self.next_expiry(now).is_none() {
             return Vec::new();
@@ -291,19 +299,20 @@ impl Leases {
         expired
     }
 
-    /// The present round may grant or end these leases.
+    /// Marks leases that the current round may grant or revoke, so that their keep-alives wait.
     pub fn unsettle(&mut self, ids: impl IntoIterator<Item = i64>) {
         self.changing.extend(ids);
     }
 
-    /// The round has ended. Whether it had unsettled a lease.
+    /// Clears the set of changing leases at the end of a round. Returns whether there were any.
     pub fn settle(&mut self) -> bool {
         !mem::take(&mut self.changing).is_empty()
     }
 
-    /// The time that each lease has left. Those of an unfinished round are missing, since it may have replaced them.
+    /// Returns the remaining time of each lease, for a successor. Leases that an unfinished round is changing are
+    /// omitted, because the round may have replaced them.
     pub fn hand_over(&mut self, now: Instant) -> BTreeMap<i64, Duration> {
-        // An outage that has not ended yet must not run the timers down.
+        // Account for an ongoing outage first, so that it does not count against the leases.
         self.confirm(now);
         let settled = self.by_id.iter().filter(|(id, _)| !self.changing.contains(id));
         settled.map(|(id, lease)| (*id, lease.deadline.since(now))).collect()

@@ -1,7 +1,8 @@
-//! Serves keep-alives beside the rounds of the sequencer, so that no work of its own delays one or counts as an outage.
+//! Serves keep-alives independently of the sequencer's rounds, so that a busy sequencer neither delays them nor looks
+//! like an outage.
 //!
-//! Invariant: a keep-alive is confirmed only if the head still has the sequencer's name after its timer has restarted.
-//! A successor counts from a later time, since it loads the leases after it has written its own name
+//! Invariant: a keep-alive is acknowledged only if the head still has the sequencer's id after the timer has restarted.
+//! A successor's timers start later than that, because it loads the leases after writing its own id
 //! (test `no_keep_alive_is_confirmed_after_a_takeover`).
 
 use std::{collections::BTreeMap, convert::Infallible, time::Duration};
@@ -28,10 +29,11 @@ use crate::{
     mvcc::Mirror,
 };
 
-/// The pause between two reads of the head that look for an outage.
+/// The interval at which the sequencer reads the head in order to detect outages.
 const PULSE: Duration = Duration::from_millis(300);
 
-/// The name and the time of the clock with which a new sequencer goes on after `head`; zeros if it keeps no checkpoints.
+/// Returns the id and the time of the lease clock with which a new sequencer continues after `head`. Both are zero if
+/// lease checkpoints are disabled.
 pub(super) fn clock_after(mirror: &Mirror, head: &Head) -> (u64, u64) {
     if !mirror.limits().has_checkpoints {
         return (0, 0);
@@ -39,15 +41,16 @@ pub(super) fn clock_after(mirror: &Mirror, head: &Head) -> (u64, u64) {
     if head.lease_clock == 0 { (mirror.host().random(), 0) } else { (head.lease_clock, head.lease_time) }
 }
 
-/// See [`crate::format::rows::Checkpoint::rollbacks`]. `None` if a route is missing.
+/// Returns the current value of [`crate::format::rows::Checkpoint::rollbacks`] for the lease `id`, or `None` if a
+/// shard's route is unknown.
 pub(super) fn rollbacks(mirror: &Mirror, id: i64) -> Option<u64> {
     let host = mirror.host();
     let recoveries = host.recoveries(&mirror.rows.head())? + host.recoveries(&mirror.rows.lease(id))?;
     Some(host.restored().wrapping_add(recoveries))
 }
 
-/// Reads the leases for the new sequencer that `head` names. Each gets its full TTL, unless it has a checkpoint or the
-/// predecessor has handed over the time that is `remaining`.
+/// Loads the leases for the new sequencer of `head`. Each lease gets its full TTL, unless it has a valid checkpoint or
+/// the predecessor has handed over its time in `remaining`.
 pub(super) async fn load(mirror: &Mirror, head: &Head, remaining: BTreeMap<i64, Duration>) -> Result<Leases, Error> {
     let (mut range, mut granted) = (mirror.rows.leases(), Vec::new());
     loop {
@@ -67,7 +70,8 @@ pub(super) async fn load(mirror: &Mirror, head: &Head, remaining: BTreeMap<i64, 
         let id = row.id;
         row.checkpoint.take_if(|stored| stored.clock != head.lease_clock);
         if row.checkpoint.is_some() {
-            // No keep-alive clears a checkpoint that is taken for void, so a successor must never take it for valid.
+            // Fail rather than guess. Keep-alives do not clear a checkpoint that is considered void, so a successor
+            // must never find it valid again.
             let rollbacks =
                 rollbacks(mirror, id).ok_or_else(|| Error::unavailable("the shard of a lease is not known"))?;
             row.checkpoint.take_if(|stored| stored.rollbacks != rollbacks);
@@ -80,7 +84,7 @@ pub(super) async fn load(mirror: &Mirror, head: &Head, remaining: BTreeMap<i64, 
     Ok(leases)
 }
 
-/// Renews a lease. The TTL of the reply is zero if the lease is gone.
+/// Renews a lease. The TTL in the reply is zero if the lease does not exist.
 pub(super) async fn keep_alive(writer: &Writer, id: i64) -> Result<Reply, Error> {
     loop {
         let changed = writer.changed();
@@ -109,7 +113,8 @@ pub(super) async fn keep_alive(writer: &Writer, id: i64) -> Result<Reply, Error>
     }
 }
 
-/// A row without a checkpoint is always safe, so this write needs no round, and may come late.
+/// Removes the checkpoint from a lease row, and renews the lease. A row without a checkpoint is always safe, so this
+/// write bypasses the sequencer's rounds and is harmless if delayed.
 async fn clear_checkpoint(writer: &Writer, row: LeaseRow) -> Result<(), Error> {
     probe!(Etcd, "an etcd keep-alive clears the checkpoint of its lease");
     let key = writer.mirror.rows.lease(row.id);
@@ -122,12 +127,14 @@ async fn clear_checkpoint(writer: &Writer, row: LeaseRow) -> Result<(), Error> {
     let now = writer.host().now();
     let mut life = writer.life();
     life.leases.forget_checkpoint(row, now);
-    // Under the same lock, or a round could store the same checkpoint again, which another keep-alive takes for cleared.
+    // Renew under the same lock. Otherwise a round could store the same checkpoint again, and a concurrent keep-alive
+    // would consider it cleared.
     life.renew(row.id, now);
     Ok(())
 }
 
-/// Tells the leases again and again that a keep-alive could be confirmed. A gap between two times is an outage.
+/// Periodically checks that a keep-alive could be acknowledged, and reports each success to the lease timers. They
+/// treat a long gap between two reports as an outage.
 pub(super) async fn watch_for_outages(writer: &Writer, sequencer: u64) -> Infallible {
     let host = writer.host();
     loop {
@@ -141,11 +148,12 @@ pub(super) async fn watch_for_outages(writer: &Writer, sequencer: u64) -> Infall
     }
 }
 
-/// Whether the holder of the lease that expires next could renew it now.
+/// Returns whether the holder of the next lease to expire could renew it right now.
 async fn could_confirm(writer: &Writer, sequencer: u64) -> bool {
     let mirror = &writer.mirror;
     let blocked = writer.life().leases.next_with_checkpoint();
-    // Its keep-alive has to write its row, which may be in another shard than the head.
+    // If that lease has a checkpoint, its keep-alive must write the lease row, which may be in a different shard than
+    // the head.
     let read_row = async {
         let Some(id) = blocked else { return true };
         mirror.storage().get(mirror.rows.lease(id)).await.is_ok()

@@ -1,9 +1,9 @@
-//! The life of a keyspace's sequencer on one node, as a plain value: its phase, the timers of its leases, their
-//! hand-over, and the state of the disks.
+//! The lifecycle of a keyspace's sequencer on one node, as plain data: its phase, its lease timers and their handover,
+//! and whether the disks are full.
 //!
 //! Invariants:
-//! - a node runs one sequencer of a keyspace at a time, and that runs one round at a time (asserted);
-//! - a keep-alive is decided only by a sequencer in office, so never after its timers were handed over
+//! - a node runs at most one sequencer per keyspace, and a sequencer runs one round at a time (asserted);
+//! - only an active sequencer decides a keep-alive, so none is decided after the timers have been handed over
 //!   (test `a_sequencer_that_has_resigned_renews_no_lease`).
 
 use std::{collections::BTreeMap, mem, time::Duration};
@@ -13,11 +13,14 @@ use matrixkv_base::types::Instant;
 use super::leases::{Leases, Restart};
 use crate::format::rows::LeaseRow;
 
-/// A sequencer is stalled when it has finished nothing for so many of its usual commits, beyond a fixed time.
+/// A sequencer counts as stalled after making no progress for a fixed timeout plus this many times its average commit
+/// latency.
 const STALLED_COMMITS: u32 = 4;
-/// The usual time of a commit moves by this part of the way to each new one.
+/// The smoothing factor of the moving average of the commit latency. Each new sample has a weight of one divided by
+/// this number.
 const COMMIT_TIME_STEPS: u32 = 8;
-/// After a full disk has refused a commit, writes are refused for so long without a try. The others get their turn then.
+/// How long writes are rejected without an attempt after a commit has failed on a full disk. Other commands can run
+/// during that time.
 const FULL_PAUSE: Duration = Duration::from_millis(300);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -25,61 +28,66 @@ enum Phase {
     /// No sequencer runs on this node.
     #[default]
     Vacant,
-    /// It deposes its predecessor, writes its name and loads the leases.
+    /// The sequencer is deposing its predecessor, writing its id to the head, and loading the leases.
     TakingOver,
-    /// It waits for jobs.
+    /// The sequencer is waiting for jobs.
     Idle,
-    /// It evaluates and commits jobs.
+    /// The sequencer is evaluating and committing jobs.
     InRound,
-    /// It has handed its timers over, and its task is about to end.
+    /// The sequencer has handed over its lease timers, and its task is about to exit.
     Resigned,
 }
 
-/// Whether a keyspace takes writes.
+/// Whether a keyspace currently accepts writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Room {
     Enough,
-    /// They wait for the applier.
+    /// Writes wait until the applier catches up.
     Behind,
-    /// They are refused, except for some deletions. No lease expires meanwhile, since that writes the history of its keys.
+    /// Writes are rejected, except for some deletions. Leases do not expire, because deleting their keys would add to
+    /// the log.
     DiskFull,
 }
 
-/// The fate of a keep-alive.
+/// The result of trying to renew a lease on this node.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Renewal {
     NoSequencer,
-    /// The leases are not loaded yet, or the present round may grant or end this one.
+    /// The keep-alive must wait, because the leases are not loaded yet or the current round may grant or revoke this
+    /// lease.
     Undecided,
-    /// This row must lose its checkpoint first.
+    /// The checkpoint in the given lease row must be cleared first.
     Blocked(LeaseRow),
-    /// It counts if the head still names this sequencer. The TTL is zero if the lease is gone.
+    /// The keep-alive may be acknowledged if the head still has the id `sequencer`. `ttl` is zero if the lease does not
+    /// exist.
     Decided {
         sequencer: u64,
         ttl: i64,
     },
 }
 
+/// The state of a keyspace's sequencer on this node.
 #[derive(Default)]
 pub(super) struct Life {
     phase: Phase,
-    /// The sequencer whose timers are in `leases`. They outlast it, for its successor.
+    /// The id of the sequencer that owns the timers in `leases`. The timers outlive that sequencer, so that its
+    /// successor can take them over.
     name: u64,
     pub leases: Leases,
-    /// When the sequencer has last finished a read, a staged part or a commit, or has looked for jobs.
+    /// The time at which the sequencer last completed a read, a staged part or a commit, or checked for jobs.
     progressed: Instant,
     commit_time: Duration,
-    /// Until then the disks count as full.
+    /// The time until which the disks are assumed to be full.
     full_until: Instant,
-    /// Whether a full disk has refused the applier's last try.
+    /// Whether the applier's last pass failed because the disk is full.
     applier_lacks_space: bool,
-    /// Bytes of the log that deletions have added in the reserve since the last compaction.
+    /// The number of log bytes that deletions have written to the disk reserve since the last compaction.
     reserve_used: usize,
 }
 
 impl Life {
     fn enter(&mut self, from: Phase, to: Phase) {
-        // A successor's call can come at any moment of the sequencer's task.
+        // Stay resigned: a successor's request to resign can arrive at any point of the sequencer's task.
         if self.phase != Phase::Resigned {
             assert_eq!(self.phase, from, "a sequencer enters the phase {to:?}");
             self.phase = to;
@@ -98,12 +106,12 @@ impl Life {
         self.phase == Phase::Resigned
     }
 
-    /// Whether the sequencer with this `name` runs on this node, and has loaded its leases.
+    /// Returns whether the sequencer with the id `name` is running on this node and has loaded its leases.
     pub fn is_in_office(&self, name: u64) -> bool {
         matches!(self.phase, Phase::Idle | Phase::InRound) && self.name == name
     }
 
-    /// Whether the caller must start a sequencer, since none runs.
+    /// Begins a takeover if no sequencer is running. Returns whether the caller must spawn the sequencer's task.
     pub fn start(&mut self) -> bool {
         let is_vacant = !self.has_sequencer();
         if is_vacant {
@@ -112,7 +120,8 @@ impl Life {
         is_vacant
     }
 
-    /// The head has the sequencer's `name`, and the `leases` were read after that commit.
+    /// Completes the takeover. The id `name` must already be committed to the head, and `leases` must have been read
+    /// after that commit.
     pub fn take_office(&mut self, name: u64, leases: Leases, now: Instant) {
         self.enter(Phase::TakingOver, Phase::Idle);
         self.progressed = now;
@@ -124,7 +133,7 @@ impl Life {
         self.enter(Phase::Idle, Phase::InRound);
     }
 
-    /// The outcome of the round is known. Whether keep-alives may have waited for it.
+    /// Ends a round whose outcome is known. Returns whether keep-alives may be waiting for it.
     pub fn end_round(&mut self) -> bool {
         self.enter(Phase::InRound, Phase::Idle);
         self.leases.settle()
@@ -134,18 +143,20 @@ impl Life {
         self.progressed = now;
     }
 
-    /// A commit has succeeded, and has taken so long.
+    /// Records a successful commit with the latency `took`.
     pub fn note_commit(&mut self, took: Duration, now: Instant) {
         self.commit_time = (self.commit_time * (COMMIT_TIME_STEPS - 1) + took) / COMMIT_TIME_STEPS;
         self.progressed = now;
     }
 
-    /// Whether the sequencer has finished nothing for `patience`, and for a time that grows with its commits.
+    /// Returns whether the sequencer has made no progress for longer than `patience` plus a multiple of its average
+    /// commit latency.
     pub fn is_stalled(&self, patience: Duration, now: Instant) -> bool {
         now.since(self.progressed) > patience + self.commit_time * STALLED_COMMITS
     }
 
-    /// The sequencer has ended. The next job starts another one. The timers stay, unless it `is_replaced`.
+    /// Records that the sequencer has exited, so that the next job starts a new one. The lease timers are kept, unless
+    /// the sequencer was replaced or has resigned.
     pub fn end(&mut self, is_replaced: bool) {
         assert!(self.has_sequencer(), "only a sequencer that runs can end");
         let Life { name, leases, phase, .. } = mem::take(self);
@@ -155,8 +166,8 @@ impl Life {
         }
     }
 
-    /// Stops the keep-alives of the sequencer with this `name`, and gives the time that each of its leases has left. That
-    /// is empty if this node lacks its timers.
+    /// Makes the sequencer with the id `name` stop acknowledging keep-alives, and returns the remaining time of each
+    /// lease. The map is empty if this node does not have that sequencer's timers.
     pub fn resign(&mut self, name: u64, now: Instant) -> BTreeMap<i64, Duration> {
         if self.name != name {
             return BTreeMap::new();
@@ -167,13 +178,13 @@ impl Life {
         self.leases.hand_over(now)
     }
 
-    /// The next [`crate::format::rows::Head::lease_time`], if the sequencer with this `name` is in office and keeps
-    /// checkpoints.
+    /// Returns the next value of [`crate::format::rows::Head::lease_time`], if the sequencer with the id `name` is
+    /// active and uses lease checkpoints.
     pub fn lease_time(&self, name: u64, now: Instant) -> Option<u64> {
         self.leases.time(now).filter(|_| self.is_in_office(name))
     }
 
-    /// Restarts the timer of a lease.
+    /// Tries to restart the timer of the lease `id`.
     pub fn renew(&mut self, id: i64, now: Instant) -> Renewal {
         match self.phase {
             Phase::Vacant => Renewal::NoSequencer,
@@ -186,7 +197,7 @@ impl Life {
         }
     }
 
-    /// `is_behind` says whether the applier lags too far.
+    /// Returns whether the keyspace currently accepts writes. `is_behind` is whether the applier lags too far behind.
     pub fn room(&self, is_behind: bool, now: Instant) -> Room {
         if now < self.full_until || self.applier_lacks_space {
             Room::DiskFull
@@ -197,7 +208,7 @@ impl Life {
         }
     }
 
-    /// A full disk has refused a commit.
+    /// Records that a commit has failed because the disk is full.
     pub fn note_full_disk(&mut self, now: Instant) {
         self.full_until = now + FULL_PAUSE;
     }
@@ -206,7 +217,8 @@ impl Life {
         self.applier_lacks_space = lacks_space;
     }
 
-    /// Counts a deletion in the reserve of a full disk, if it stays within `bytes_max` there.
+    /// Charges a deletion of `bytes` to the reserve of a full disk. Returns false if the total would exceed
+    /// `bytes_max`.
     pub fn take_reserve(&mut self, bytes: usize, bytes_max: usize) -> bool {
         let fits = self.reserve_used + bytes <= bytes_max;
         if fits {
@@ -215,7 +227,7 @@ impl Life {
         fits
     }
 
-    /// There was a compaction, or the disks have space again.
+    /// Resets the usage of the disk reserve, after a compaction or once the disks have free space again.
     pub fn release_reserve(&mut self) {
         self.reserve_used = 0;
     }
@@ -229,7 +241,7 @@ mod tests {
         Instant::default() + Duration::from_millis(millis)
     }
 
-    /// The sequencer 5 with the lease 7, which has ten seconds.
+    /// Returns the state of an active sequencer with id 5, which has the lease 7 with a TTL of ten seconds.
     fn in_office() -> Life {
         let mut life = Life::default();
         assert!(life.start() && !life.start());

@@ -1,5 +1,6 @@
-//! The writes of a keyspace. One node, its sequencer, evaluates and commits them, applies its log, and keeps the timers of
-//! its leases. Each node has a [`Writer`], whose [`life`] says whether the sequencer runs there.
+//! The write path of a keyspace. One node runs the keyspace's *sequencer*, which evaluates and commits writes, applies
+//! the log, and keeps the lease timers. Every node has a [`Writer`], whose [`life`] tracks whether the sequencer runs
+//! there.
 
 mod applier;
 mod commit;

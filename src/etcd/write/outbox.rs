@@ -1,4 +1,4 @@
-//! Gathers the writes that go to the sequencer in one call.
+//! Collects writes into batches, each of which is forwarded to the sequencer in one call.
 
 use std::{sync::Mutex, time::Duration};
 
@@ -7,10 +7,10 @@ use tokio::sync::oneshot;
 
 use crate::format::{Error, call::Reply};
 
-/// Writes of one call.
+/// The maximum number of writes in one forwarded batch.
 const WRITES_MAX: usize = 64;
 
-/// The writes for one call.
+/// A batch of encoded writes for one call to the sequencer's node, with the channels for their results.
 pub(super) struct Parcel {
     pub node: u64,
     pub timeout: Duration,
@@ -19,12 +19,13 @@ pub(super) struct Parcel {
     pub replies: Vec<oneshot::Sender<Result<Reply, Error>>>,
 }
 
-/// The parcels that have not left yet. The limits on requests in flight bound it.
+/// The batches that have not been sent yet. The limit on in-flight requests bounds their number.
 #[derive(Default)]
 pub(super) struct Outbox(Mutex<Vec<Parcel>>);
 
 impl Outbox {
-    /// Adds a write. Whether it has begun a parcel, which then needs a task.
+    /// Adds a write to the outbox. Returns whether it started a new batch, for which the caller must spawn a sending
+    /// task.
     pub fn push(
         &self,
         node: u64,

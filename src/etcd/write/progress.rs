@@ -1,4 +1,4 @@
-//! The part of the log that is committed and not applied yet, and the part that may be removed.
+//! Tracks which part of the log is committed but not yet applied, and which part may be trimmed.
 
 use std::{
     collections::VecDeque,
@@ -12,30 +12,30 @@ use crate::{
     mvcc::{Batch, Mirror},
 };
 
-/// What a sequencer, its applier and its trimmer know of each other.
+/// The state through which a sequencer, its applier and its trimmer coordinate.
 pub(crate) struct Progress {
     state: Mutex<State>,
     /// Notified after each commit.
     committed: Notify,
-    /// Notified when enough has gathered.
+    /// Notified when the backlog is large enough that the applier should start immediately.
     hurry: Notify,
-    /// Notified when there are rows to remove.
+    /// Notified when the trimmer has rows to remove.
     has_garbage: Notify,
-    /// Bytes of the log after the mark at which writes wait. The tail has room for twice as many.
+    /// The size of the unapplied log, in bytes, at which writes must wait. The cached tail has room for twice as much.
     lag_max: usize,
     part_bytes: usize,
 }
 
 struct State {
-    /// As it was committed last.
+    /// The last committed head.
     head: Head,
     applied: i64,
-    /// The last revision and the bytes of each commit that is not applied.
+    /// The last revision and the size in bytes of each commit that is not applied yet.
     unapplied: VecDeque<(i64, usize)>,
     lag: usize,
-    /// The history before this revision is gone.
+    /// The revision before which the log has been removed.
     trimmed: i64,
-    /// Parts that no log row can name any more.
+    /// The failed commit attempts whose staged parts must be removed, because no log row can refer to them anymore.
     abandoned: Vec<Abandoned>,
 }
 
@@ -46,12 +46,12 @@ impl State {
     }
 
     fn next_trim(&self) -> Option<i64> {
-        // The mark of the head counts, since a successor and other nodes begin there.
+        // Use the applied revision of the committed head, because a successor and other nodes read the log from there.
         Some(self.head.compacted.min(self.head.applied)).filter(|bound| *bound > self.trimmed)
     }
 }
 
-/// The attempts at a revision with fewer commits than these.
+/// Identifies failed commit attempts: those based on a head with this `revision` and a commit count below `commits`.
 #[derive(Clone, Copy)]
 pub(super) struct Abandoned {
     pub revision: i64,
@@ -59,7 +59,8 @@ pub(super) struct Abandoned {
 }
 
 impl Progress {
-    /// The progress of a new sequencer, which finds the log of `head` applied up to its mark.
+    /// Returns the initial progress of a new sequencer. Reads the log after the applied revision of `head` to measure
+    /// the backlog.
     pub async fn inherit(mirror: &Mirror, head: &Head) -> Progress {
         let state = State {
             head: head.clone(),
@@ -88,13 +89,14 @@ impl Progress {
             }
         }
         if done < head.revision {
-            // The size of the rest is not known, so writes wait until it is gone.
+            // The size of the remaining log is unknown, so make writes wait until it has been applied.
             progress.lock().add(head.revision, progress.lag_max);
         }
         progress
     }
 
-    /// Staged parts need no room in the tail, so one revision of any size holds up no write. Two such revisions do.
+    /// Returns how many bytes `batch` adds to the lag. Staged parts take no room in the cached tail, so their share is
+    /// capped: one revision of any size does not block writes, but two such revisions do.
     fn lag_of(&self, batch: &Batch) -> usize {
         batch.bytes + (batch.row.parts.len() * self.part_bytes).min(self.lag_max / 2)
     }
@@ -107,12 +109,12 @@ impl Progress {
         self.lock().applied
     }
 
-    /// The bytes of the log that the applier takes at once.
+    /// Returns the number of log bytes that the applier processes in one pass.
     pub fn pass_bytes(&self) -> usize {
         self.lag_max / 2
     }
 
-    /// The last revision of its next pass, which has at least one commit.
+    /// Returns the last revision of the applier's next pass, which includes at least one commit.
     pub fn end_of_pass(&self) -> i64 {
         let state = self.lock();
         let mut bytes = 0;
@@ -123,11 +125,12 @@ impl Progress {
         last.map_or(state.head.revision, |(revision, _)| *revision)
     }
 
-    /// Whether writes must wait.
+    /// Returns whether the applier lags so far behind that writes must wait.
     pub fn is_behind(&self) -> bool {
         self.lock().lag >= self.lag_max
     }
 
+    /// Records a commit, and wakes the applier and the trimmer as needed.
     pub fn committed(&self, head: &Head, batch: Option<&Batch>) {
         let mut state = self.lock();
         state.head = head.clone();
@@ -143,13 +146,14 @@ impl Progress {
         self.committed.notify_one();
     }
 
-    /// `head` has followed a head with the same revision, so the earlier attempts at that revision have failed.
+    /// Schedules the removal of the staged parts of all earlier commit attempts at the revision of `head`. Those
+    /// attempts have failed, because `head` succeeded a head with the same revision.
     pub fn abandon_parts(&self, head: &Head) {
         self.lock().abandoned.push(Abandoned { revision: head.revision, commits: head.commits });
         self.has_garbage.notify_one();
     }
 
-    /// The first attempts whose parts are still to be removed.
+    /// Returns the oldest failed commit attempts whose staged parts still have to be removed.
     pub fn abandoned(&self) -> Option<Abandoned> {
         self.lock().abandoned.first().copied()
     }
@@ -158,12 +162,12 @@ impl Progress {
         self.lock().abandoned.remove(0);
     }
 
-    /// The history before this revision is gone.
+    /// Returns the revision before which the log has been removed.
     pub fn trimmed(&self) -> i64 {
         self.lock().trimmed
     }
 
-    /// A later revision, if the history before it may go.
+    /// Returns the revision before which the log may be trimmed, or `None` if there is nothing new to trim.
     pub fn next_trim(&self) -> Option<i64> {
         self.lock().next_trim()
     }
@@ -172,12 +176,12 @@ impl Progress {
         self.lock().trimmed = bound;
     }
 
-    /// Resolves when more history may go, or when parts were abandoned.
+    /// Resolves when more of the log may be trimmed, or when staged parts were abandoned.
     pub async fn until_garbage(&self) {
         self.has_garbage.notified().await;
     }
 
-    /// The head that was committed last.
+    /// Returns the last committed head.
     pub fn head(&self) -> Head {
         self.lock().head.clone()
     }
@@ -187,12 +191,12 @@ impl Progress {
         self.committed.notified().await;
     }
 
-    /// Resolves when so much has gathered that the applier should not wait for more.
+    /// Resolves when the backlog is so large that the applier should not wait for more commits.
     pub async fn hurry(&self) {
         self.hurry.notified().await;
     }
 
-    /// All rows up to this revision are written.
+    /// Records that all events up to the revision `applied` have been written to the current rows.
     pub fn advance(&self, applied: i64) {
         let mut state = self.lock();
         assert!((state.applied..=state.head.revision).contains(&applied), "the mark rises, up to the last revision");

@@ -1,4 +1,4 @@
-//! The commands of one commit, evaluated one after the other.
+//! Evaluates the commands of one commit, one after another.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -28,30 +28,33 @@ use crate::{
     mvcc::{Draft, LeasedKeys, View, txn},
 };
 
-/// Expiries of one commit. Their reads go together, so a round takes a few round trips however many leases end.
+/// The maximum number of leases that expire in one commit. Their reads are batched, so a round takes only a few round
+/// trips however many leases expire.
 const EXPIRIES_MAX: usize = 100;
 
+/// The changes that the sequencer has evaluated for its next commit.
 pub(super) struct Proposal<'a> {
     writer: &'a Writer,
     pub draft: Draft<'a>,
-    /// The leases that it grants, with their TTLs, and those that it revokes.
+    /// The leases that the commit grants (`Some` with the TTL) or revokes (`None`), by id.
     pub lease_changes: BTreeMap<i64, Option<i64>>,
     pub compacted: i64,
 }
 
-/// The TTL of a lease, if it exists after `changes`.
+/// Returns the TTL of the lease `id`, or `None` if the lease does not exist once `changes` are applied.
 fn ttl_of(id: i64, writer: &Writer, changes: &BTreeMap<i64, Option<i64>>) -> Option<i64> {
     changes.get(&id).copied().unwrap_or_else(|| writer.life().leases.get(id).map(|lease| lease.ttl))
 }
 
 impl<'a> Proposal<'a> {
-    /// An empty one, for a commit after `head`.
+    /// Returns an empty proposal for the commit that follows `head`.
     pub fn new(writer: &'a Writer, head: &Head) -> Proposal<'a> {
         let draft = Draft::new(View::of_sequencer(&writer.mirror, head.clone(), writer));
         Proposal { writer, draft, lease_changes: BTreeMap::new(), compacted: head.compacted }
     }
 
-    /// The results of the first jobs of `batch`. It ends after one that fails and leaves its revision open.
+    /// Evaluates a prefix of `batch` and returns one result per evaluated job. Stops early if the draft is full, if a
+    /// job fails with a transient error, or if a job fails halfway through its revision.
     pub async fn evaluate(&mut self, batch: &VecDeque<Job>) -> Vec<Result<Reply, Error>> {
         let mut keys = BTreeSet::new();
         let mut done = Vec::new();
@@ -60,16 +63,17 @@ impl<'a> Proposal<'a> {
                 txn.add_keys(&mut keys);
             }
         }
-        // A job that needs a key which could not be read fails by itself.
+        // Ignore prefetch errors: a job that needs an unreadable key will fail on its own.
         let _ = self.draft.read_ahead(keys).await;
         for job in batch {
-            // Reads at a named revision see only what is committed.
+            // A read at an explicit revision sees only committed data, so it must be the first job of its commit.
             let must_be_first = matches!(&job.command, Command::Txn(txn) if txn.names_revision());
             if self.draft.is_full() || must_be_first && (!done.is_empty() || self.draft.has_revisions()) {
                 break;
             }
             let outcome = self.execute(&job.command).await;
-            // After a wait for a shard the time of the other jobs may be over, which the next batch sees.
+            // After a wait for a shard, the other jobs may have timed out. Leave them to the next batch, which checks
+            // their deadlines.
             let has_waited = outcome.as_ref().is_err_and(|why| why.is_transient());
             done.push(outcome);
             if has_waited || self.draft.is_revision_open() {
@@ -79,7 +83,7 @@ impl<'a> Proposal<'a> {
         done
     }
 
-    /// Revokes the leases that had expired at `time`.
+    /// Revokes the leases that had expired by `time`.
     pub async fn expire(&mut self, time: Instant) -> Result<(), Error> {
         let expired = self.writer.life().leases.take_expired(time, EXPIRIES_MAX);
         if expired.is_empty() {
@@ -97,7 +101,8 @@ impl<'a> Proposal<'a> {
         Ok(())
     }
 
-    /// A command that fails has changed nothing, unless it leaves the draft's revision open.
+    /// Executes one command on the draft. A failed command has changed nothing, unless it leaves the draft's revision
+    /// open.
     async fn execute(&mut self, command: &Command) -> Result<Reply, Error> {
         let mut reply = Reply::default();
         match command {
@@ -139,6 +144,7 @@ impl<'a> Proposal<'a> {
         ttl_of(id, self.writer, &self.lease_changes)
     }
 
+    /// Returns whether a put refers to a lease that does not exist. Zero means that the put has no lease.
     fn lacks(&self, lease: i64) -> bool {
         lease != 0 && self.ttl_of(lease).is_none()
     }
@@ -164,7 +170,7 @@ impl<'a> Proposal<'a> {
         Ok(Reply { leases: vec![id], ttl, ..Reply::default() })
     }
 
-    /// Ends a lease, and deletes its keys in one revision.
+    /// Revokes a lease, and deletes all of its keys in one revision.
     async fn revoke(&mut self, id: i64) -> Result<(), Error> {
         self.ttl_of(id).ok_or(Cause::LeaseNotFound)?;
         self.end_lease(LeasedKeys::of(&self.draft, id).await?).await
@@ -178,7 +184,7 @@ impl<'a> Proposal<'a> {
         self.revoke(*id).await
     }
 
-    /// As [`Self::revoke`], for a lease whose `keys` have begun to be listed.
+    /// Deletes the keys that `keys` lists in one revision, and removes their lease.
     async fn end_lease(&mut self, mut keys: LeasedKeys) -> Result<(), Error> {
         while let Some(kvs) = keys.next(&mut self.draft).await? {
             for kv in kvs {

@@ -1,7 +1,8 @@
-//! Brings commands to the sequencer. One starts on the node that leads the shard of the head, so that a commit costs no
-//! further hop. When that leadership moves, commands go to the new leader, which then [takes over](super::handover).
+//! Routes commands to the sequencer. A sequencer starts on the node that leads the shard of the head, so that a commit
+//! needs no extra network hop. When leadership moves, commands go to the new leader, which then [takes
+//! over](super::handover).
 //!
-//! All this is for speed and for progress. A sequencer on any other node would be as safe.
+//! Routing affects only performance and liveness. A sequencer on any other node would be equally safe.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,33 +17,36 @@ use crate::{
     mvcc::Mirror,
 };
 
-/// The pause before a command is sent again, which doubles up to the longest.
+/// The initial delay before a command is retried. It doubles up to `PAUSE_MAX`.
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(160);
-/// [`Command::Follow`] waits so long for a revision.
+/// How long [`Command::Follow`] waits for a new revision.
 pub(super) const FOLLOW: Duration = Duration::from_secs(1);
-/// One try of a command that may be repeated takes at most the deadline divided by this.
+/// The minimum number of attempts that an idempotent command gets. One attempt may take at most the request timeout
+/// divided by this number.
 const TRIES_MIN: u32 = 3;
-/// No try begins in this last part of the deadline.
+/// No retry starts once the remaining time is less than the request timeout divided by this number.
 const LAST_TRY_PART: u32 = 10;
 
-/// The wrong guesses of one caller about the node of the sequencer.
+/// Tracks one caller's failed attempts to reach the sequencer, in order to choose the next node to try.
 #[derive(Default)]
 pub(super) struct Search {
     failures: usize,
-    /// The name of a sequencer that has failed this caller.
+    /// The id of the sequencer for which the last attempt failed, if any.
     failed: Option<u64>,
-    /// Whether the leader of the head's shard has not taken over, so that the known sequencer is asked next.
+    /// Whether the leader of the head's shard declined to take over, so that the next attempt goes to the known
+    /// sequencer.
     skips_leader: bool,
 }
 
 impl Search {
-    /// The node of the known sequencer, unless that has failed this caller.
+    /// Returns the node of the last known sequencer, unless an attempt to reach that sequencer has failed.
     fn known_node(&self, mirror: &Mirror) -> Option<u64> {
         mirror.known().filter(|head| head.node != 0 && Some(head.sequencer) != self.failed).map(|head| head.node)
     }
 
-    /// The node to ask. A sequencer whose shard has got another leader may be frozen, and would keep a write waiting.
+    /// Returns the node to try next. Prefers the leader of the head's shard, because a sequencer on a former leader may
+    /// be frozen and would leave a write hanging.
     pub fn target(&self, writer: &Writer) -> Option<u64> {
         let host = writer.host();
         let leader = |failures| host.leader_of(&writer.mirror.rows.head(), failures);
@@ -57,7 +61,7 @@ impl Search {
         self.failed.is_some()
     }
 
-    /// Sends `command` to `target`, once.
+    /// Sends `command` to `target` once, and updates the search with the result.
     pub async fn send(
         &mut self,
         writer: &Arc<Writer>,
@@ -77,7 +81,8 @@ impl Search {
             }
         };
         *self = match &outcome {
-            // A would-be successor has heard from the known sequencer, or cannot replace it.
+            // The known sequencer is alive but busy, or its would-be successor cannot replace it. Try the sequencer
+            // next.
             Err(why) if why.is(Cause::Busy) || why.is_transient() && is_successor => {
                 Search { skips_leader: true, ..Search::default() }
             }
@@ -91,7 +96,8 @@ impl Search {
     }
 }
 
-/// Has the sequencer execute `command`. It is sent again only if it did not happen, or if that does no harm.
+/// Sends `command` to the sequencer and returns its reply. Retries only if the command certainly had no effect, or is
+/// idempotent.
 pub(crate) async fn send(writer: &Arc<Writer>, command: Command) -> Result<Reply, Error> {
     let mirror = &writer.mirror;
     let (host, timeout) = (mirror.host(), mirror.limits().deadline);
@@ -109,23 +115,23 @@ pub(crate) async fn send(writer: &Arc<Writer>, command: Command) -> Result<Reply
         };
         host.sleep(pause.min(deadline.since(host.now()))).await;
         pause = PAUSE_MAX.min(pause * 2);
-        // A successor may run already, and must not be replaced in turn.
+        // Refresh the head before retrying: a successor may already be running, and must not be replaced in turn.
         host.within(deadline.since(host.now()), mirror.sync()).await;
-        // A write with hardly any time left would end as one that may have happened.
+        // Do not retry with almost no time left, because a write would then time out with an unknown outcome.
         if deadline.since(host.now()) <= timeout / LAST_TRY_PART {
             return Err(why);
         }
     }
 }
 
-/// Executes a command on this node, if its sequencer runs or may start.
+/// Executes `command` on this node. Fails with [`Cause::NoLeader`] unless the sequencer runs here or may start here.
 pub(crate) async fn execute(writer: &Arc<Writer>, command: Command, timeout: Duration) -> Result<Reply, Error> {
     let mirror = &writer.mirror;
     let host = mirror.host();
     if let Command::Resign(name) = command {
         let is_in_office = writer.life().is_in_office(name);
         let answer = if is_in_office { sequencer::ask(writer, command, handover::ROUND_WAIT).await } else { None };
-        // A sequencer that has ended meanwhile has left its timers.
+        // If the sequencer has exited in the meantime, its lease timers are still there to be handed over.
         return answer.filter(Result::is_ok).unwrap_or_else(|| handover::resign_if_stalled(writer, name));
     }
     if !writer.has_sequencer() && host.leader_of(&mirror.rows.head(), 0) != Some(host.identity().1) {

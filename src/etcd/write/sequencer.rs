@@ -1,13 +1,14 @@
-//! Gives the writes of a keyspace their revisions. In each *round* it evaluates a batch of commands at the head that it
-//! wrote last, and [commits](super::commit) the log row with the next head.
+//! The sequencer assigns revisions to the writes of a keyspace. In each *round* it evaluates a batch of commands
+//! against the head that it wrote last, and [commits](super::commit) the log row together with the next head.
 //!
 //! Invariants:
-//! - no result of an evaluation leaves before a commit or a read has shown the head unchanged. So that also confirms
-//!   range reads and errors (test `a_replaced_sequencer_answers_nothing_from_its_old_head`);
-//! - after any failure of a commit it ends, and its successor takes over from the rows alone. The exception is a full
-//!   disk, which has certainly refused the commit (workload `etcd`);
-//! - a commit that adds no row may use the reserve of a full disk, so a compaction always works. Deletions may use a
-//!   small part of it between two compactions, so that keys can go too (test `a_compaction_cures_a_full_disk`).
+//! - no result is returned until a commit or a read has shown that the head is unchanged. This also applies to range
+//!   reads and to errors (test `a_replaced_sequencer_answers_nothing_from_its_old_head`);
+//! - the sequencer exits after any failed commit, and its successor recovers from the stored rows alone. The exception
+//!   is a full disk, where the commit has certainly not happened (workload `etcd`);
+//! - a commit that adds no row may use the reserve of a full disk, so compaction always works. Deletions may use a
+//!   small part of the reserve between two compactions, so that keys can be removed too
+//! (test `a_compaction_cures_a_full_disk`).
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -41,21 +42,22 @@ use crate::{
     host::Space,
 };
 
-/// An idle sequencer looks at the head at this interval.
+/// The interval at which an idle sequencer checks or updates the head.
 const TICK: Duration = Duration::from_secs(1);
-/// The first interval in a keyspace with leases. It doubles up to [`TICK`], so that a short term counts for them too.
+/// The initial tick interval in a keyspace with leases. It doubles up to [`TICK`], so that even a short-lived sequencer
+/// advances the stored lease clock.
 const FIRST_TICK: Duration = Duration::from_millis(250);
-/// Checkpoints of one commit, which may have 1,024 keys.
+/// The maximum number of lease checkpoints in one commit. A transaction is limited to 1,024 keys.
 const CHECKPOINTS_MAX: usize = 1000;
 
-/// Passes `job` to the sequencer on this node, which starts if none runs.
+/// Queues `job`, if any, for the sequencer on this node, and starts a sequencer if none is running.
 pub(super) fn submit(writer: &Arc<Writer>, job: Option<Job>) {
     if writer.push(job) {
         writer.host().spawn("etcd sequencer", Box::pin(run(writer.clone())));
     }
 }
 
-/// Executes a command in a round. `None` if it has no answer within `timeout`.
+/// Submits `command` to the local sequencer and waits for the result. Returns `None` if there is none within `timeout`.
 pub(super) async fn ask(writer: &Arc<Writer>, command: Command, timeout: Duration) -> Option<Result<Reply, Error>> {
     let (reply, replied) = oneshot::channel();
     submit(writer, Some(Job { command, deadline: writer.host().now() + timeout, reply }));
@@ -73,7 +75,7 @@ async fn run(writer: Arc<Writer>) {
             let name = sequencer.committer.head().sequencer;
             tokio::select! {
                 biased;
-                // First, so that no round goes on after the hand-over.
+                // Poll this branch first, so that no round continues after the handover.
                 () = writer.resigned() => Cause::Deposed.into(),
                 why = sequencer.serve(&mut jobs) => why,
                 never = lessor::watch_for_outages(&writer, name) => match never {},
@@ -91,7 +93,8 @@ async fn run(writer: Arc<Writer>) {
 struct Sequencer<'a> {
     writer: &'a Writer,
     committer: Committer<'a>,
-    /// Whether expiries have left no room for any job of the last round. The jobs then get the next one.
+    /// Whether lease expiries filled the last round and left no room for any job. If so, the next round is reserved for
+    /// jobs.
     were_jobs_crowded_out: bool,
 }
 
@@ -103,13 +106,14 @@ impl<'a> Sequencer<'a> {
         let remaining = handover::depose(writer, &before, began).await?;
         buggify!(AnyEnv, Etcd, "etcd-takeover-late");
         let committer = Committer::take_over(writer, before.sequencer).await?;
-        // The timers start after the name is written. Until then the predecessor could confirm a later keep-alive.
+        // Start the lease timers only after writing the new sequencer id. Until then, the predecessor could still
+        // acknowledge keep-alives.
         let leases = lessor::load(mirror, committer.head(), remaining).await?;
         writer.take_office(committer.head().sequencer, leases);
         Ok(Sequencer { writer, committer, were_jobs_crowded_out: false })
     }
 
-    /// Works until it must end, and says why.
+    /// Runs rounds until the sequencer must exit, and returns the reason.
     async fn serve(&mut self, jobs: &mut Jobs) -> Error {
         let host = self.writer.host();
         let began = host.now();
@@ -133,7 +137,7 @@ impl<'a> Sequencer<'a> {
                 if let Err(why) = self.store_checkpoints(now).await {
                     return why;
                 }
-                // They take a tenth of the time at most, and gather meanwhile.
+                // Spend at most a tenth of the time on checkpoints, and let them accumulate in between.
                 next_checkpoints = host.now() + host.now().since(now) * 9;
                 continue;
             }
@@ -142,7 +146,8 @@ impl<'a> Sequencer<'a> {
             let compacted = self.committer.head().compacted;
             let outcome = if !jobs.batch.is_empty() || expiry.is_some_and(|expiry| expiry <= now) {
                 self.writer.life().begin_round();
-                // After a failure the commit may still happen, so keep-alives wait until this sequencer has ended.
+                // Do not end a failed round: its commit may still take effect, so keep-alives must wait until this
+                // sequencer has exited.
                 self.round(jobs, room, now).await.map(|()| self.writer.end_round())
             } else if now >= next_tick {
                 next_tick = now + now.since(began).min(TICK);
@@ -161,7 +166,8 @@ impl<'a> Sequencer<'a> {
         }
     }
 
-    /// Evaluates and commits the batch of `jobs`, and the expiries up to `now`. Jobs that must wait return to the queue.
+    /// Evaluates and commits the current batch of `jobs`, and the lease expiries up to `now`. Jobs that do not fit are
+    /// returned to the queue.
     async fn round(&mut self, jobs: &mut Jobs, room: Room, now: Instant) -> Result<(), Error> {
         let is_full = room == Room::DiskFull;
         let mut proposal = Proposal::new(self.writer, self.committer.head());
@@ -204,12 +210,13 @@ impl<'a> Sequencer<'a> {
         };
         jobs.is_sent = false;
         if is_full && adds_rows && lacks_space(&outcome) {
-            // This deletion was alone in its batch.
+            // On a full disk, a deletion runs alone in its batch, so no other job is rejected here.
             jobs.batch.drain(..).for_each(|job| job.answer(Err(Cause::NoSpace.into())));
             return self.committer.abandon(has_parts).await;
         }
         if adds_rows && lacks_space(&outcome) {
-            // Their results stem from a draft that is lost. The next round refuses the writes, and runs the others again.
+            // Requeue all jobs, because their results come from a discarded draft. The next round rejects the writes
+            // and reruns the other jobs.
             jobs.put_back(0);
             return self.abandon_for_space(has_parts).await;
         }
@@ -219,11 +226,11 @@ impl<'a> Sequencer<'a> {
         outcome
     }
 
-    /// Commits the checkpoints that are due, in a round of their own.
+    /// Commits the lease checkpoints that are due, in a separate round.
     async fn store_checkpoints(&mut self, now: Instant) -> Result<(), Error> {
         let mirror = &self.writer.mirror;
         self.writer.life().begin_round();
-        // Without a route the checkpoint gets a number with which no successor takes it.
+        // If the route is unknown, store a rollback count that no successor will accept, which voids the checkpoint.
         let rollbacks = |id| lessor::rollbacks(mirror, id).unwrap_or(u64::MAX);
         let rows = self.writer.life().leases.take_checkpoints(now, CHECKPOINTS_MAX, rollbacks);
         let writes = rows.iter().map(|row| (mirror.rows.lease(row.id), Edit::Put(row.encode_to_vec().into())));
@@ -239,7 +246,7 @@ impl<'a> Sequencer<'a> {
         Ok(())
     }
 
-    /// Whether the reserve of a full disk has room for this row of a deletion.
+    /// Charges the log row of a deletion to the reserve of a full disk. Returns false if the row does not fit.
     fn take_reserve(&self, row: &LogRow) -> bool {
         let shared = &self.writer.mirror.shared;
         let bytes_max = shared.share_of(shared.limits.reserve_bytes);
@@ -248,7 +255,7 @@ impl<'a> Sequencer<'a> {
         fits
     }
 
-    /// Gives up a draft that a full disk has refused.
+    /// Discards a draft that was rejected because the disk is full, and records that the disk is full.
     async fn abandon_for_space(&mut self, has_parts: bool) -> Result<(), Error> {
         probe!(Etcd, "a full disk refuses the commit of an etcd sequencer");
         self.committer.abandon(has_parts).await?;

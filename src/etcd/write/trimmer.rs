@@ -1,10 +1,10 @@
-//! Removes the history that is compacted, and the parts of attempts that have failed. It runs beside the applier, so no
-//! write waits for it.
+//! Removes compacted log rows, and the staged parts of failed commit attempts. The trimmer runs concurrently with the
+//! applier, so writes never wait for it.
 //!
 //! Invariants:
-//! - a log row goes only below both the mark and the compacted revision, whose own events stay
-//!   (test `a_compaction_spares_the_log_that_is_not_applied`);
-//! - a sequencer passes each shard that is already empty once at most (test `a_compaction_costs_what_it_removes`).
+//! - a log row is removed only if it lies below both the applied and the compacted revision. The events of the
+//!   compacted revision itself are kept (test `a_compaction_spares_the_log_that_is_not_applied`);
+//! - a sequencer scans an already trimmed shard at most once (test `a_compaction_costs_what_it_removes`).
 
 use std::{convert::Infallible, time::Duration};
 
@@ -27,21 +27,23 @@ use crate::{
     mvcc::Mirror,
 };
 
-/// Rows of the first removal. A scan for keys does not show that a row has megabytes, which a transaction may have to read.
+/// The number of rows removed by the first transaction. It is small because a key scan does not reveal row sizes, and
+/// the transaction may have to read rows of several megabytes.
 const FIRST_REMOVAL_ROWS: usize = 8;
-/// The pause after a failure.
+/// The delay before a failed read or removal is retried.
 const PAUSE: Duration = Duration::from_millis(200);
-/// History stays for so long after its compaction, so that watchers who were keeping up still get it.
+/// How long log rows are kept after their compaction, so that watchers that are keeping up still receive their events.
 const TRIM_DELAY: Duration = Duration::from_secs(3);
 
 pub(super) struct Trimmer<'a> {
     mirror: &'a Mirror,
     progress: &'a Progress,
-    /// The name of its sequencer.
+    /// The id of the sequencer that this trimmer belongs to.
     name: u64,
-    /// The parts of earlier revisions are gone.
+    /// The revision before which all staged parts have been removed.
     first_parts: i64,
-    /// Rows of the next removal. It doubles after a quick one, and falls back after a slow or failed one.
+    /// The number of rows to remove in the next transaction. It doubles after a fast removal, and shrinks after a slow
+    /// or failed one.
     removal_rows: usize,
 }
 
@@ -50,7 +52,7 @@ impl<'a> Trimmer<'a> {
         Trimmer { mirror, progress, name, first_parts: 0, removal_rows: FIRST_REMOVAL_ROWS.min(KEYS.get()) }
     }
 
-    /// Works until its sequencer ends.
+    /// Trims the log until the sequencer exits and drops this future.
     pub async fn run(mut self) -> Infallible {
         let rows = &self.mirror.rows;
         loop {
@@ -65,7 +67,7 @@ impl<'a> Trimmer<'a> {
         }
     }
 
-    /// Removes the history before the revision `bound`.
+    /// Removes the log rows and staged parts before the revision `bound`.
     async fn trim(&mut self, bound: i64) {
         let rows = &self.mirror.rows;
         self.mirror.host().sleep(TRIM_DELAY).await;
@@ -76,19 +78,20 @@ impl<'a> Trimmer<'a> {
         self.progress.note_trimmed(bound);
     }
 
-    /// The parts of the first row that stays have the revision before that row.
+    /// Returns the lowest revision whose staged parts must be kept when trimming to `bound`. Parts are keyed by the
+    /// revision that precedes their log row.
     async fn first_parts_kept(&self, bound: i64, head: &Head) -> i64 {
         loop {
             match self.mirror.log(bound - 1, head).await {
                 Ok(batches) => return batches[0].row.after,
-                // An import has no such row.
+                // An imported keyspace has no log row for this revision.
                 Err(why) if why.is(Cause::Compacted) => return bound - 1,
                 Err(why) => self.pause(why).await,
             }
         }
     }
 
-    /// Removes all rows of a range, however many tries that takes.
+    /// Removes all rows from `start` to `end`, retrying until it succeeds.
     async fn remove(&mut self, mut start: Bytes, end: Bytes) {
         while start < end {
             match self.remove_page(KeyRange { start: start.to_vec(), end: end.to_vec() }).await {
@@ -99,7 +102,8 @@ impl<'a> Trimmer<'a> {
         }
     }
 
-    /// Removes the first rows of `range`, all in one shard. Gives the start of the rest, if there may be more.
+    /// Removes the first rows of `range` that lie in one shard. Returns the key at which to continue, if more rows may
+    /// follow.
     async fn remove_page(&mut self, range: KeyRange) -> Result<Option<Bytes>, Error> {
         let (host, storage) = (self.mirror.host(), self.mirror.storage());
         let (rows, next) = storage.scan(Scan::keys(range, self.removal_rows, self.mirror.limits().part_bytes)).await?;

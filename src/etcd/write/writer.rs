@@ -1,5 +1,5 @@
-//! The handle of a keyspace's writes on one node. It guards the [`Life`] of the sequencer, and wakes the tasks that wait
-//! for a change of it.
+//! A node's handle to the write path of a keyspace. It guards the sequencer's [`Life`] with a mutex, and wakes the
+//! tasks that wait for that state to change.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -15,15 +15,16 @@ use crate::{
     mvcc::{Mirror, Observer},
 };
 
+/// A node's handle to the write path of one keyspace, whether or not the sequencer runs on this node.
 pub(crate) struct Writer {
     pub mirror: Arc<Mirror>,
     life: Mutex<Life>,
-    /// The jobs that the sequencer has not seen yet. The limits on requests in flight bound them. Its lock is taken
-    /// under that of `life`, so that no job stays behind when a sequencer ends.
+    /// The jobs that the sequencer has not picked up yet, bounded by the limit on in-flight requests. Pushes hold the
+    /// lock on `life`, so that no job is stranded when a sequencer exits.
     inbox: Mutex<VecDeque<Job>>,
-    /// Notified when a job comes, and when the applier has advanced.
+    /// Notified when a job arrives, and when the applier has made progress.
     work: Notify,
-    /// Notified when a sequencer begins, resigns or ends, and after a round that has changed leases.
+    /// Notified when a sequencer takes over, resigns or exits, and after a round that has changed leases.
     changed: Notify,
     pub(super) outbox: Outbox,
 }
@@ -56,7 +57,7 @@ impl Writer {
         self.inbox.lock().expect("no holder panics")
     }
 
-    /// Adds a job, if there is one. Whether the caller must start a sequencer.
+    /// Queues `job`, if any. Returns whether the caller must start a sequencer.
     pub(super) fn push(&self, job: Option<Job>) -> bool {
         let mut life = self.life();
         if let Some(job) = job {
@@ -74,7 +75,7 @@ impl Writer {
         self.work.notify_one();
     }
 
-    /// Resolves after [`Self::wake_sequencer`].
+    /// Resolves after the next call of [`Self::wake_sequencer`].
     pub(super) async fn work(&self) {
         self.work.notified().await;
     }
@@ -91,7 +92,8 @@ impl Writer {
         }
     }
 
-    /// See [`Life::resign`].
+    /// Makes the sequencer `name` resign, wakes the waiting tasks, and returns the remaining lease times. See
+    /// [`Life::resign`].
     pub(super) fn resign(&self, name: u64) -> BTreeMap<i64, Duration> {
         let now = self.host().now();
         let remaining = self.life().resign(name, now);
@@ -110,7 +112,7 @@ impl Writer {
         }
     }
 
-    /// The sequencer has ended. Its last jobs go into `jobs`.
+    /// Records that the sequencer has exited, and moves the jobs that it has not picked up to `jobs`.
     pub(super) fn vacate(&self, jobs: &mut VecDeque<Job>, is_replaced: bool) {
         let mut life = self.life();
         life.end(is_replaced);
@@ -119,7 +121,8 @@ impl Writer {
         self.changed.notify_waiters();
     }
 
-    /// Resolves at the next change that may decide a keep-alive. Call it before the look at [`Self::life`].
+    /// Resolves at the next state change that may unblock a keep-alive. Call this before checking [`Self::life`], so
+    /// that no change is missed.
     pub(super) fn changed(&self) -> impl Future<Output = ()> {
         self.changed.notified()
     }

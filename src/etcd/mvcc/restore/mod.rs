@@ -1,11 +1,12 @@
-//! After a cluster has come back from snapshots of its volumes, one node [repairs](repair) all keyspaces and raises their
-//! revisions. The *restore row*, [`rows::restored`], says for which restore that is done.
+//! Repairs the keyspaces after the cluster has been restored from volume snapshots. One node [repairs](repair) all of
+//! them and raises their revisions. The *restore row*, [`rows::restored`], records the restore for which this is
+//! complete.
 //!
 //! Invariants:
-//! - until it is done no node accepts a head, and no tool writes a row. So no client sees an old revision, and each
-//!   keyspace that the repair finds stems from the snapshots (workload `copies`);
-//! - each write of a repair demands its claim in the restore row, and a repair ends at its first failure. So a late
-//!   write cannot happen after the next repair has begun (by construction).
+//! - until the repair is complete, no node accepts a head and no admin tool writes a row. So no client sees an old
+//!   revision, and every keyspace that the repair finds comes from the snapshots (workload `copies`);
+//! - each write of a repair is conditional on the repair's claim in the restore row, and a repair stops at its first
+//!   error. So a delayed write cannot take effect after the next repair has begun (by construction).
 
 mod repair;
 
@@ -30,15 +31,15 @@ use crate::{
     host::{Space, Storage},
 };
 
-/// The pause between two reads of the restore row.
+/// The interval at which a waiting node polls the restore row.
 const POLL: Duration = Duration::from_millis(100);
-/// The time for another node to confirm that it was asked for the repair.
+/// The timeout for asking another node to start the repair.
 const CALL_TIMEOUT: Duration = Duration::from_millis(500);
-/// The pause after a failed repair.
+/// The delay before a failed repair may be retried.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Waits until the keyspaces are repaired, if the cluster was restored. The caller must have read that the range is
-/// reserved, since a node may not know of the restore before it has reached a shard.
+/// Waits until the keyspaces are repaired, if the cluster was restored. The caller must already have read that the
+/// range is reserved, because a node may not learn of the restore until it has reached a shard.
 pub(crate) async fn wait(shared: &Arc<Shared>) -> Result<(), Error> {
     let host = &*shared.host;
     let restore = host.restored();
@@ -53,7 +54,7 @@ pub(crate) async fn wait(shared: &Arc<Shared>) -> Result<(), Error> {
         match host.leader_of(&rows::restored(), 0) {
             Some(node) if node != host.identity().1 => {
                 let call = Call { command: Some(Command::Repair(Empty {})), ..Call::default() };
-                // The next read shows whether it has worked.
+                // Ignore the result: the next read of the restore row shows whether the repair is done.
                 let _ = host.call(node, call.encode_to_vec().into(), host.patience(CALL_TIMEOUT)).await;
             }
             _ => start(shared),
@@ -63,8 +64,8 @@ pub(crate) async fn wait(shared: &Arc<Shared>) -> Result<(), Error> {
     Ok(())
 }
 
-/// Starts the repair, if this node leads the shard of the restore row. If any node could, each would keep taking the
-/// claim from the others.
+/// Starts the repair, if this node leads the shard of the restore row. If any node could start it, the nodes would keep
+/// stealing the claim from each other.
 pub(crate) fn start(shared: &Arc<Shared>) {
     let host = &shared.host;
     let leads = host.leader_of(&rows::restored(), 0) == Some(host.identity().1);
@@ -91,14 +92,15 @@ async fn repair_all(shared: &Shared) -> Result<(), Error> {
     let host = &*shared.host;
     let restore = host.restored();
     let mut fence = Fence { storage: &*shared.storage, row: shared.storage.get(rows::restored()).await? };
-    // A higher number shows that this node has not heard of the last restore yet.
+    // Stop if this restore is already repaired. A higher number means that this node has not learned of the latest
+    // restore yet.
     if fence.row.as_ref().is_some_and(|row| *row >= number_value(restore)) {
         return Ok(());
     }
     fence.replace([number_value(0), number_value(host.random())].concat().into()).await?;
     for name in shared.names().await? {
         match Repair::new(shared, &fence, &name).run(restore).await {
-            // The keyspace serves nothing, and must keep neither the others nor `ctl restore` waiting.
+            // Skip a corrupt keyspace. It serves no requests, and must not block the other keyspaces or `ctl restore`.
             Err(why) if why.is(Cause::Torn) => log::error!(keyspace = name, %why, "an etcd keyspace is lost"),
             outcome => outcome?,
         }
@@ -106,7 +108,7 @@ async fn repair_all(shared: &Shared) -> Result<(), Error> {
     fence.replace(number_value(restore)).await
 }
 
-/// Writes on the condition that the restore row is unchanged.
+/// Fences the writes of a repair, by making each one conditional on the restore row being unchanged.
 struct Fence<'a> {
     storage: &'a dyn Storage,
     row: Option<Bytes>,
@@ -128,7 +130,7 @@ impl Fence<'_> {
             then: writes.into_iter().map(|(key, edit)| Step::Write(key, edit, Ttl::Forever)).collect(),
             otherwise: Vec::new(),
         };
-        // A full disk needs a compaction, and that needs the repair.
+        // Use the disk reserve: only a compaction can free a full disk, and compactions have to wait for the repair.
         let ran = self.storage.transact(program, Space::Reserve).await?;
         if ran.is_then { Ok(()) } else { Err(Error::unavailable("another node has taken over the repair")) }
     }

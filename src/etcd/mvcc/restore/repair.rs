@@ -1,7 +1,7 @@
-//! Makes one keyspace of rows whose shards are of different moments. Each key gets the latest contents that its current
-//! row or the log has.
+//! Makes a keyspace consistent after its shards were restored to different points in time. Each key gets the newest
+//! contents found in either its current row or the log.
 //!
-//! Only the last write changes the head or the log, so a repair that has failed can begin again.
+//! Only the final write changes the head or the log, so a failed repair can safely start over.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,9 +24,9 @@ use crate::{
     mvcc::{Batch, Shared},
 };
 
-/// Rows that are read at once. A transaction writes twice as many at most.
+/// The number of rows that are read in one batch. A transaction writes at most twice as many.
 const ROWS_AT_ONCE: usize = 128;
-/// The TTL in seconds of a lease that has keys and no row. Its holder needs the time to connect again.
+/// The TTL, in seconds, of a lease that has keys but whose row was lost. It gives the holder time to reconnect.
 const LOST_LEASE_TTL: i64 = 60;
 
 pub(super) struct Repair<'a> {
@@ -34,9 +34,9 @@ pub(super) struct Repair<'a> {
     fence: &'a Fence<'a>,
     name: &'a str,
     rows: Rows,
-    /// The highest revision in any row that was read.
+    /// The highest revision seen in any row so far.
     revision: i64,
-    /// The last event of each key that is not compared with its current row yet.
+    /// The latest event of each key that has not been compared with its current row yet, by row key.
     events: BTreeMap<Bytes, Event>,
     event_bytes: usize,
 }
@@ -46,27 +46,30 @@ impl<'a> Repair<'a> {
         Repair { shared, fence, name, rows: Rows::of(name), revision: 0, events: BTreeMap::new(), event_bytes: 0 }
     }
 
-    /// The number of the `restore` becomes the generation, by which a later try knows that this keyspace is done. Only a
-    /// malformed head is an error for good. Other malformed rows are skipped, or the keyspace would keep its revision.
+    /// Repairs the keyspace and sets its generation to `restore`, which tells a later attempt that it is done. Only a
+    /// malformed head is a permanent error. Other malformed rows are skipped, because otherwise the revision would
+    /// never be raised.
     pub async fn run(mut self, restore: u64) -> Result<(), Error> {
         let head = Head::read(self.shared.storage.get(self.rows.head()).await?.as_ref())?;
-        // The tool that opens a closed keyspace replaces all its rows.
+        // Skip a keyspace that is already repaired or closed. The admin tool that reopens it will replace all of its
+        // rows.
         if head.is_closed || head.generation == restore {
             return Ok(());
         }
-        // The mark says nothing, since the shard of a current row may be older than that of the head.
+        // Do not rely on the applied revision: the shard of a current row may be older than the shard of the head.
         let trimmed = self.last_trimmed(&head).await?;
         self.replay_after(trimmed).await?;
         self.attach_keys().await?;
         let head = Head { revision: head.revision.max(self.revision), ..head };
-        // An unused keyspace must stay so, or it would hide the one that its user has inherited.
+        // An unused keyspace must stay unused, or it would hide the default keyspace that its user has inherited.
         if head.is_unused() {
             return Ok(());
         }
         let (raised, _) = head.raised(0);
         let revision = raised.revision;
         let raised = Head { applied: revision, generation: restore, ..raised };
-        // A watch from the new revision needs this row. The gap before it keeps the next repair from the old log.
+        // A watch that starts at the new revision needs this row. The gap before it keeps a later repair from replaying
+        // the old log.
         let row = LogRow { after: revision - 1, last: revision, ..LogRow::default() };
         let writes = vec![
             (self.rows.log(revision), Edit::Put(row.encode_to_vec().into())),
@@ -77,9 +80,9 @@ impl<'a> Repair<'a> {
         Ok(())
     }
 
-    /// The end of the last gap that trimming has left in the log. An older shard may still have events from before that
-    /// gap, which would bring back the keys that were deleted in it. Any other gap has only writes that came after the
-    /// oldest snapshot, and the events before it are needed.
+    /// Returns the revision at the end of the last gap that trimming left in the log. An older shard may still have
+    /// events from before that gap, and replaying them would resurrect keys that were deleted within it. Any other gap
+    /// contains only writes made after the oldest snapshot, so the events before it are still needed.
     async fn last_trimmed(&self, head: &Head) -> Result<i64, Error> {
         let storage = &self.shared.storage;
         let mut rest = Some(self.log_after(0));
@@ -88,7 +91,8 @@ impl<'a> Repair<'a> {
         while let Some(page) = self.next_page(&mut rest).await? {
             for row in page.into_iter().filter_map(|(_, row)| LogRow::decode(row).ok()) {
                 if row.after > end {
-                    // A shard that has a row has once had the row before it, also if the head is too old to say so.
+                    // If the missing row belongs in the same shard as this one, that shard must have had it and trimmed
+                    // it, even if the head is too old to show the compaction.
                     let neighbours = [row.after, row.last].map(|revision| (self.rows.log(revision), Edit::Remove));
                     if row.after <= head.compacted || storage.by_shard(&neighbours).len() == 1 {
                         trimmed = row.after;
@@ -116,7 +120,7 @@ impl<'a> Repair<'a> {
                 let Ok(batch) = Batch::decode(row) else { continue };
                 let row = &batch.row;
                 self.revision = self.revision.max(row.last);
-                // The rest of such a revision would be half a transaction.
+                // Skip a row that has lost a staged part, because replaying the rest would apply half a transaction.
                 if !self.has_all_parts(row).await? {
                     continue;
                 }
@@ -143,7 +147,7 @@ impl<'a> Repair<'a> {
         Ok(())
     }
 
-    /// Writes the gathered events into the current rows that have nothing newer.
+    /// Applies the buffered events to the current rows, except where a row is already newer.
     async fn flush(&mut self) -> Result<(), Error> {
         let events = mem::take(&mut self.events);
         self.event_bytes = 0;
@@ -163,8 +167,8 @@ impl<'a> Repair<'a> {
         self.fence.write(writes).await
     }
 
-    /// Gives each key with a lease its attachment, and that lease its row. Without either the key would never expire.
-    /// An attachment too many does no harm, since the current row decides.
+    /// Recreates the missing attachment row and lease row for each key with a lease. Without either of them, the key
+    /// would never expire. A stale attachment is harmless, because the current row is authoritative.
     async fn attach_keys(&mut self) -> Result<(), Error> {
         let prefix = self.rows.current(&[]);
         let mut rest = Some(KeyRange::of_prefix(&prefix));
@@ -190,7 +194,7 @@ impl<'a> Repair<'a> {
         KeyRange { start: self.rows.log(revision + 1).into(), end: self.rows.head().into() }
     }
 
-    /// Takes the first rows off `rest`; `None` at its end.
+    /// Reads the next page of the range `rest`, and advances `rest` past it. Returns `None` at the end.
     async fn next_page(&self, rest: &mut Option<KeyRange>) -> Result<Option<Vec<(Bytes, Bytes)>>, Error> {
         let Some(range) = rest.take() else { return Ok(None) };
         let Shared { storage, limits, .. } = self.shared;
