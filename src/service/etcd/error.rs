@@ -1,4 +1,4 @@
-//! Translates between the errors of the node and those of the layer.
+//! Converts between the node's errors and those of the etcd layer.
 
 use matrixkv_etcd::{self as layer, Code, Status};
 
@@ -9,7 +9,8 @@ pub(super) fn layer_error(error: Error) -> layer::Error {
         return layer::Error::UNKNOWN;
     }
     match error.cause() {
-        // The layer makes its own requests, so its client has done nothing wrong. A retry would be in vain all the same.
+        // The layer builds its own requests, so these errors are not the client's fault. A retry would still fail
+        // again.
         Cause::Invalid | Cause::StaleNumber { .. } | Cause::ReusedName | Cause::Unauthenticated | Cause::Denied => {
             layer::Error::refused(Code::FAILED_PRECONDITION, error)
         }
@@ -29,7 +30,7 @@ pub(super) fn layer_error(error: Error) -> layer::Error {
     }
 }
 
-/// The error as which the metrics count `status`.
+/// Maps `status` to the node error under which the metrics count the failed request.
 pub(super) fn error_of(status: &Status) -> Error {
     match status.code {
         _ if *status == Status::TIMED_OUT => Error::unknown(Cause::Unavailable, ""),

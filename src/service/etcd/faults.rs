@@ -1,5 +1,5 @@
-//! The [sites](crate::buggify) at which the simulator makes the etcd layer's calls fail or wait. In a server each
-//! function returns its call as it is.
+//! The [fault injection sites](crate::buggify) at which the simulator fails or delays the etcd layer's calls. In a real
+//! server, each function passes its call through unchanged.
 
 use std::future::ready;
 
@@ -13,7 +13,7 @@ use crate::{
     wire::Ran,
 };
 
-/// A read of rows.
+/// Injects faults into a read of rows.
 pub(super) fn read<'a, E: Env, T: Send + 'a>(call: Pending<'a, T>) -> Pending<'a, T> {
     buggify!(E, Etcd, "etcd-read-refused", return refused());
     buggify!(E, Etcd, "etcd-read-late", |pause| return begin_late(pause, call));
@@ -21,7 +21,7 @@ pub(super) fn read<'a, E: Env, T: Send + 'a>(call: Pending<'a, T>) -> Pending<'a
     call
 }
 
-/// The transaction that `call` begins.
+/// Injects faults into the transaction that `call` starts.
 pub(super) fn write<E: Env, H: Host + Clone>(
     host: &H,
     call: impl FnOnce(&H) -> Pending<'_, Ran> + Send + 'static,
@@ -35,7 +35,7 @@ pub(super) fn write<E: Env, H: Host + Clone>(
     call(host)
 }
 
-/// The call to another node that `call` begins.
+/// Injects faults into the request to another node that `call` starts.
 pub(super) fn call<E: Env, H: Host + Clone>(
     host: &H,
     call: impl FnOnce(&H) -> Pending<'_, Bytes> + Send + 'static,
@@ -64,7 +64,7 @@ fn lose_answer<'a, T: 'a>(call: Pending<'a, T>) -> Pending<'a, T> {
     call.map(|_| Err(Error::UNKNOWN)).boxed()
 }
 
-/// The caller hears at once that the outcome is unknown, and the call begins after `pause`.
+/// Fails immediately with an unknown outcome, and starts `call` in the background after `pause`.
 fn postpone<H: Host + Clone, T: Send + 'static>(
     pause: Pause,
     host: &H,

@@ -1,4 +1,4 @@
-//! A node, as the etcd layer uses it.
+//! Implements the etcd layer's [`Host`] trait for a node.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -104,7 +104,8 @@ impl<E: Env> Host for NodeHost<E> {
     }
 
     fn reserve(&self) -> Pending<'_, ()> {
-        // The reservation is no write of the client, so that write has not happened.
+        // The reservation precedes the client's write, so that write has certainly not happened, whatever the
+        // reservation's outcome.
         async move { self.front.reserve_range().await.map_err(|error| layer_error(error.without_effect())) }.boxed()
     }
 
@@ -118,7 +119,7 @@ impl<E: Env> Host for NodeHost<E> {
         let mut blocking = BTreeSet::new();
         for route in self.router.routes().all().iter().filter(|route| route.shard.range.overlaps(&reserved)) {
             let own = Vec::from_iter(route.shard.voters().map(|peer| peer.store).filter(|store| full.contains(store)));
-            // With a majority that has space, the leadership moves there and writes go on.
+            // If a majority of the voters has space, leadership moves to one of them and writes continue.
             if 2 * own.len() >= route.shard.voters().count() {
                 blocking.extend(own.into_iter().map(|store| store.0));
             }

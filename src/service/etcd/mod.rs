@@ -1,5 +1,5 @@
-//! The API of etcd on a node. The crate `matrixkv-etcd` has the protocol and the layer, and this module gives it the
-//! node's router, users and port.
+//! Serves etcd's API on a node. The crate `matrixkv-etcd` implements the protocol and the storage layer, and this
+//! module connects it to the node's router, users and port.
 
 mod error;
 mod faults;
@@ -26,10 +26,10 @@ use crate::{
 
 use self::{error::layer_error, host::NodeHost, peer::Client};
 
-/// The pause before another attempt to prepare the layer.
+/// The delay before retrying to resume the leases at startup.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// The layer of the node with this front.
+/// Creates the node's etcd layer, and registers it with `front`.
 pub(crate) fn layer<E: Env>(front: &Front<E>, router: &Router<E>, config: &Config) -> Arc<Layer> {
     let host = Box::new(NodeHost::new(front.clone(), router.clone()));
     let layer = Arc::new(Layer::new(host.clone(), host, config, client_url(config)));
@@ -37,7 +37,8 @@ pub(crate) fn layer<E: Env>(front: &Front<E>, router: &Router<E>, config: &Confi
     layer
 }
 
-/// Adds this node's port to its heartbeat, so that the other nodes know that port also while this one is away.
+/// Adds this node's etcd URL and retention to its heartbeat, so that other nodes know them even while this node is
+/// down.
 pub(crate) fn announce(config: &Config, info: &mut StoreInfo) {
     info.etcd_port = client_url(config).map_or(EtcdPort::Closed, EtcdPort::At);
     if config.etcd_addr.is_some() {
@@ -45,7 +46,8 @@ pub(crate) fn announce(config: &Config, info: &mut StoreInfo) {
     }
 }
 
-/// The URL in the list of members. For a port on all interfaces it has the host that other nodes use.
+/// Returns the URL that this node advertises in the member list. If the port listens on all interfaces, the URL uses
+/// the host of the advertised client address.
 fn client_url(config: &Config) -> Option<String> {
     let address =
         config.etcd_advertise_addr.as_ref().filter(|_| config.etcd_addr.is_some()).or(config.etcd_addr.as_ref())?;
@@ -57,8 +59,8 @@ fn client_url(config: &Config) -> Option<String> {
     Some(format!("{scheme}://{host}:{port}"))
 }
 
-/// Keeps the leases running until the node stops. It begins when some node of the cluster serves etcd's clients, since
-/// this one may come to lead the shards of their keyspaces.
+/// Keeps the lease timers running until the node stops. Starts once any node of the cluster serves etcd clients,
+/// because this node may then become the leader of a keyspace's shard.
 pub(crate) async fn supervise<E: Env>(front: &Front<E>, layer: &Layer) {
     let supervise = async {
         front.status.until_etcd_is_served().await;
@@ -67,12 +69,12 @@ pub(crate) async fn supervise<E: Env>(front: &Front<E>, layer: &Layer) {
     select(Box::pin(supervise), pin!(front.stop.raised())).await;
 }
 
-/// Whether this store has told the cluster of a port for etcd's clients.
+/// Returns whether `store` has announced a port for etcd clients.
 pub(crate) fn is_served_by(store: &StoreInfo) -> bool {
     matches!(store.etcd_port, EtcdPort::At(_))
 }
 
-/// Serves etcd's clients until the node stops.
+/// Serves etcd clients until the node stops.
 pub(crate) async fn serve<E: Env>(front: Front<E>, port: Port<E>, owner: &PortOwner, layer: Arc<Layer>) {
     front.env.spawn("prepare the etcd layer", prepare(front.clone(), layer.clone()));
     port.serve_grpc(owner, move |client| {
@@ -88,7 +90,7 @@ impl AnyHandler for Connection {
     }
 
     fn refuse_unless_probe(&self, request: &Request, error: Error) -> Option<Response> {
-        // Only calls take POST, and the pages are all for probes.
+        // API calls always use POST. All other requests are treated as health probes.
         (request.method() == Method::POST).then(|| Connection::refusal(request.headers(), &layer_error(error).into()))
     }
 
@@ -101,7 +103,8 @@ impl AnyHandler for Connection {
     }
 }
 
-/// Resumes the leases as soon as the cluster serves. An open port alone reserves no keys.
+/// Resumes the lease timers as soon as the cluster is available. Opening the port does not by itself reserve the
+/// layer's key range.
 async fn prepare<E: Env>(front: Front<E>, layer: Arc<Layer>) {
     while layer.follow_leases().await.is_err() {
         front.env.sleep(PAUSE).await;

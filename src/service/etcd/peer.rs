@@ -1,4 +1,4 @@
-//! The users of etcd's clients, and the measuring of their requests.
+//! Authenticates etcd clients as users of the cluster, and measures their requests.
 
 use std::sync::{
     Arc, Mutex,
@@ -19,19 +19,20 @@ use crate::{
     types::User,
 };
 
-/// The client of a connection.
+/// The client of one connection to the etcd port.
 pub(super) struct Client<E: Env> {
     front: Front<E>,
-    /// The common name in its certificate.
+    /// The common name in the client's TLS certificate, if it has one.
     certified_name: Option<String>,
-    /// Whether Prophet was asked for the user of that certificate.
+    /// Whether this connection has already asked Prophet if the cluster has users, on behalf of its certificate.
     is_name_checked: AtomicBool,
 }
 
-/// The sender of a request, with its login.
+/// The authenticated sender of an etcd request.
 struct SignedIn<E: Env> {
     front: Front<E>,
-    /// The user, if its prefixes apply. It follows new grants, since a client adds watches to a stream that is open.
+    /// The user, if it is restricted to key prefixes. It is refreshed when grants change, because a client can add
+    /// watches to an open stream.
     limited: Option<Mutex<Arc<User>>>,
 }
 
@@ -44,7 +45,8 @@ impl<E: Env> SignedIn<E> {
         SignedIn { front, limited }
     }
 
-    /// Takes over the current rights of a limited user. False if it has lost a key, which a stream may still watch.
+    /// Refreshes the permissions of a user who is restricted to key prefixes. Returns false if the user has lost access
+    /// to any key, because a stream may still be watching it.
     fn follow_grants(&self) -> bool {
         let Some(limited) = &self.limited else { return true };
         let Caller::User(now) = self.front.current_caller() else { return false };
@@ -62,7 +64,8 @@ impl<E: Env> Client<E> {
         Client { front, certified_name, is_name_checked: AtomicBool::new(false) }
     }
 
-    /// Nodes hear of the first users within seconds. Until then one would give their logins the keyspace `default`.
+    /// Asks Prophet whether the cluster has users. A node can take seconds to learn of the first users, and until then
+    /// it would serve their logins from the keyspace `default`.
     async fn learn_first_users(&self, has_password: bool) -> Result<(), Status> {
         if !has_password && self.is_name_checked.load(Relaxed) {
             return Ok(());
@@ -73,7 +76,8 @@ impl<E: Env> Client<E> {
             FirstUsers::NoProphet if has_password => {
                 return Err(Status::unavailable("Prophet does not say whether there are users"));
             }
-            // In a cluster without users each client may have a certificate, and must be served while Prophet is down.
+            // In a cluster without users, any client may have a certificate, and must still be served while Prophet is
+            // down.
             FirstUsers::NoProphet => self.is_name_checked.store(true, Relaxed),
         }
         Ok(())
@@ -151,7 +155,7 @@ impl<E: Env> matrixkv_etcd::Caller for SignedIn<E> {
             let mut failed = None;
             let call = call.map(|outcome| outcome.map_err(|status| error_of(failed.insert(status))));
             let outcome = self.front.measured_with(kind, key, bytes, call).await;
-            // The front refuses a call by itself while the node serves no key.
+            // If `failed` is not set, the gateway itself rejected the call, because the node is not serving keys.
             outcome.map_err(|error| failed.unwrap_or_else(|| super::error::layer_error(error).into()))
         }
         .boxed()

@@ -1,4 +1,5 @@
-//! The shards, as the etcd layer uses them. Its rows pass no check of a user, and do not count as requests of clients.
+//! Implements the etcd layer's [`Storage`] trait on the node's router. These accesses bypass permission checks, and do
+//! not count as client requests.
 
 use std::{ops::Range, sync::Mutex};
 
@@ -21,7 +22,7 @@ fn origin(queue: Queue) -> Origin {
     match queue {
         Queue::None => Origin::URGENT,
         Queue::Node => Origin::default(),
-        // The origins of other clients are hashes, so no small number is among them.
+        // Small numbers do not collide with the origins of other clients, because those are hashes.
         Queue::Clients(number) => Origin(number + 1),
     }
 }
@@ -47,7 +48,7 @@ impl<E: Env> Storage for NodeHost<E> {
     fn scan_recent(&self, scan: Scan, recency: Recency) -> Pending<'_, Recent<RowPage>> {
         let Scan { range, detail, rows_max, bytes_max, queue } = scan;
         let scan = async move {
-            // The rows of several shards are only as recent as the oldest of them.
+            // A scan across several shards is only as fresh as its stalest shard.
             let oldest = &Mutex::new(None);
             let page = move |range, rows_max, bytes_max| async move {
                 let op = Op::Scan { range, rows_max, bytes_max, detail, order: Order::Ascending, is_part: false };
