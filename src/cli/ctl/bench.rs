@@ -17,7 +17,7 @@ use std::{
 use serde::de::IgnoredAny;
 use serde_json::json;
 
-use super::{End, ask, decode, load::warn_of_late_writes};
+use super::{End, ask, decode};
 use crate::{
     api::cluster::Shards,
     cli::out,
@@ -97,7 +97,6 @@ pub(super) async fn bench<E: Env>(env: &E, nodes: &[String], load: Load) -> End 
     drop(done);
     let (splits, after) = watch(env, nodes, before, began + load.duration, &mut finished).await;
     let retried = tool.take_retried();
-    warn_of_late_writes(retried.without_session);
     let tried_again = retried.after_refusal + retried.after_unknown;
     report(&found, load, tried_again, &splits, [before, after], env.now().since(began))
 }

@@ -225,8 +225,7 @@ mod tests {
             let shards = ranges.into_iter().map(|range| Shard { range, ..Shard::default() });
             has_gap(&Shards { store_id: 1, shards: Some(shards.collect()) })
         };
-        let of_older_node = exact.iter().map(|range| Range { start_base64: None, end_base64: None, ..range.clone() });
-        assert!(!leave_out_keys(of_older_node.collect()) && !leave_out_keys(exact.clone()));
+        assert!(!leave_out_keys(exact.clone()));
         for missing in 0..exact.len() {
             assert!(leave_out_keys([&exact[..missing], &exact[missing + 1..]].concat()), "{missing}");
         }

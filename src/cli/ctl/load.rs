@@ -66,20 +66,7 @@ pub(super) fn report(sums: &Sums, total: usize, took: Duration) -> End {
     if sums.unknown > 0 {
         eprintln!("matrixkv: the writes of {} keys have an unknown outcome, and may still take effect", sums.unknown);
     }
-    warn_of_late_writes(sums.without_session);
     if sums.done == total as u64 { End::Done } else { End::NotDone }
-}
-
-/// Prints a warning if any writes were retried without a client session, since their first attempts may still take
-/// effect.
-pub(super) fn warn_of_late_writes(without_session: u64) {
-    if without_session > 0 {
-        eprintln!(
-            "matrixkv: warning: {without_session} writes were repeated after an unknown outcome, and the cluster is \
-             too old for client sessions. Their first tries may still take effect, and undo later writes: restart a \
-             node that is paused or cut off, instead of letting it resume"
-        );
-    }
 }
 
 /// Prints the outcome of loading each etcd keyspace. The command fails if any outcome is an error.

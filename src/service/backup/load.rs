@@ -53,8 +53,6 @@ pub struct Sums {
     pub tried_again: u64,
     /// Writes with an unknown outcome, which were repeated.
     pub repeated: u64,
-    /// Writes that were repeated on a cluster without client sessions. Their first tries may still take effect.
-    pub without_session: u64,
     /// The keys among `refused` whose writes have an unknown outcome, and may still take effect.
     pub unknown: u64,
     /// The keys that are not written, each with the reason.
@@ -135,7 +133,6 @@ pub(super) async fn write_pairs<E: Env>(
     let retried = tool.take_retried();
     sums.tried_again += retried.after_refusal;
     sums.repeated += retried.after_unknown;
-    sums.without_session += retried.without_session;
     sums
 }
 

@@ -58,9 +58,6 @@ pub struct Retried {
     pub after_refusal: u64,
     /// Retries after an attempt with an unknown outcome.
     pub after_unknown: u64,
-    /// Writes without a session that got a response after an attempt with an unknown outcome. Always zero, because
-    /// every retried write has a session.
-    pub without_session: u64,
 }
 
 /// The state shared by all attempts of one write.

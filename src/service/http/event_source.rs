@@ -54,7 +54,7 @@ impl EventSource {
     /// Converts a transient error response into a stream with a single `error` event, so that the browser reconnects.
     /// Other responses are returned unchanged.
     pub async fn keep_trying(self, answer: Response) -> Response {
-        let transient = [StatusCode::SERVICE_UNAVAILABLE, StatusCode::GATEWAY_TIMEOUT, StatusCode::NOT_FOUND];
+        let transient = [StatusCode::SERVICE_UNAVAILABLE, StatusCode::GATEWAY_TIMEOUT];
         let status = answer.status();
         if !transient.contains(&status) {
             return answer;
